@@ -12,13 +12,14 @@ mod requesting;
 mod windows;
 
 use crate::identity::{self, IdentityOptions};
-use crate::ignored;
+use crate::ignored::{self, CommandLine};
 use crate::output::CommandResult;
 #[cfg(unix)]
 pub(crate) use local::{LocalLogin, build_unusable_token_error};
 pub(crate) use members::{MemberHost, TargetHost};
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 use strongroom_base::codec::Field;
 use strongroom_base::error::Error;
 use strongroom_base::notices::queue_reason;
@@ -64,10 +65,10 @@ pub(crate) struct Options {
 pub(crate) struct Context {
     pub(crate) options: Options,
     pub(crate) interactive: bool,
-    /// The name of the running command, such as `user delete`.
-    pub(crate) command: String,
-    /// The files that the running command's arguments name, each after its argument's name.
-    pub(crate) input_files: Vec<(String, PathBuf)>,
+    /// The running command and its arguments.
+    pub(crate) line: Arc<CommandLine>,
+    /// Whether the command's result goes to standard output, so that a report would become part of it.
+    pub(crate) omits_report: bool,
     /// Whether the command runs under `approval request`. It must then write no file, and ask for no new secret.
     pub(crate) is_requesting: bool,
     /// The remote sessions whose hosts know of that.
@@ -111,8 +112,8 @@ impl Context {
             durability: options.durability.clone(),
             options,
             interactive: false,
-            command: String::new(),
-            input_files: Vec::new(),
+            line: Arc::default(),
+            omits_report: false,
             is_requesting: false,
             requesting_sessions: Vec::new(),
             config: None,

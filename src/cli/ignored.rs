@@ -10,7 +10,7 @@ use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Command};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use strongroom_base::lock::locked;
 use strongroom_base::warning::print_stderr;
@@ -26,8 +26,10 @@ pub(crate) struct CommandLine {
     /// Options that the user typed before a subcommand that also accepts them, formatted as `--name=value`. They are
     /// collected because clap does not pass them on to the subcommand.
     pub(crate) misplaced: Vec<OsString>,
-    /// The files that the arguments name, except for `--out`, each after its argument's name.
-    pub(crate) input_files: Vec<(String, PathBuf)>,
+    /// The arguments whose values are paths, except for `--out`.
+    path_arguments: Vec<String>,
+    /// The files behind options such as `--password-fd`.
+    descriptors: Vec<PathBuf>,
 }
 
 impl CommandLine {
@@ -51,13 +53,9 @@ impl CommandLine {
                     inherited.extend(argument.get_long().map(|long| (long, values.clone())));
                 }
                 if name.ends_with("-fd") {
-                    line.input_files.extend(
-                        values.iter().map(|number| (name.clone(), PathBuf::from("/dev/fd").join(number))),
-                    );
-                } else if name != "--out"
-                    && let Ok(Some(paths)) = matches.try_get_many::<PathBuf>(id)
-                {
-                    line.input_files.extend(paths.map(|path| (name.clone(), path.clone())));
+                    line.descriptors.extend(values.iter().map(|number| Path::new("/dev/fd").join(number)));
+                } else if name != "--out" && matches.try_get_one::<PathBuf>(id).is_ok() {
+                    line.path_arguments.push(name.clone());
                 }
                 line.arguments.insert(name, values);
             }
@@ -85,6 +83,13 @@ impl CommandLine {
             root.get_arguments().filter(|argument| argument.is_global_set()).filter_map(clap::Arg::get_long);
         let given = names.filter_map(|long| Some((long, self.arguments.get(&format!("--{long}"))?)));
         given.flat_map(|(long, values)| format_option_arguments(long, values)).collect()
+    }
+
+    /// Returns the files that the arguments name, except for those of `--out` and of the arguments in `except`.
+    pub(crate) fn input_files(&self, except: &[&str]) -> impl Iterator<Item = &Path> {
+        let names = self.path_arguments.iter().filter(|name| !except.contains(&name.as_str()));
+        let paths = names.flat_map(|name| &self.arguments[name]).map(Path::new);
+        paths.chain(self.descriptors.iter().map(PathBuf::as_path))
     }
 
     fn has_argument(&self, name: &str) -> bool {

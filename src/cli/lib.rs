@@ -81,11 +81,11 @@ use crate::context::Run;
 use clap::{CommandFactory, FromArgMatches, Parser};
 use context::{Context, Options};
 use ignored::CommandLine;
-use output::CommandResult;
+use output::{CommandResult, Output};
 use std::ffi::OsString;
 use std::mem::ManuallyDrop;
 use std::process::ExitCode;
-use std::sync::{LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use strongroom_protocol::admin::confirmation;
 
 /// Build-time data that the `strongroom` executable passes to this crate: its Git commit and its embedded PKCS#11
@@ -122,7 +122,7 @@ struct Arguments {
     #[command(subcommand)]
     command: Command,
     #[arg(skip)]
-    line: CommandLine,
+    line: Arc<CommandLine>,
     /// The arguments as they were typed, without the program's name.
     #[arg(skip)]
     words: Vec<OsString>,
@@ -152,7 +152,7 @@ impl Arguments {
     ) -> Result<Arguments, clap::Error> {
         let words = args.iter().skip(1).cloned().collect();
         let parsed = description.try_get_matches_from_mut(&args).and_then(|mut matches| {
-            let line = CommandLine::new(description, &matches);
+            let line = Arc::new(CommandLine::new(description, &matches));
             if !line.misplaced.is_empty() {
                 // Move options that were typed before a subcommand to the end, and parse again: `key import --label a
                 // pem FILE` becomes `key import pem FILE --label a`.
@@ -177,8 +177,8 @@ impl Arguments {
         output::set_typed_words(&self.words);
         output::standard_words::begin_command(&self.line.command);
         context.check_member_option()?;
-        context.command.clone_from(&self.line.command);
-        context.input_files.clone_from(&self.line.input_files);
+        context.line = Arc::clone(&self.line);
+        context.omits_report = false;
         let outcome = match &self.request {
             Some(request) => request.record(self, context),
             None => crate::approval::request::run_command(self, context),
@@ -186,6 +186,7 @@ impl Arguments {
         #[cfg(unix)]
         let outcome = outcome.map_err(|failure| context.correct_report_of_damage(failure));
         let outcome = outcome.map_err(|failure| command_tree::rename_in(failure, &self.line.command));
+        let outcome = outcome.map(|report| if context.omits_report { Output::silent() } else { report });
         output::set_slot_is_remote(context.has_loaded_remote_slot());
         context.end_command();
         ignored::print_pending_warnings();

@@ -101,15 +101,12 @@ pub(crate) fn print_command_result(outcome: &CommandResult, json: bool) -> ExitC
     #[cfg(unix)]
     strongroom_daemon::service_log::report_suppressed();
     let reasons = reasons();
-    let has_redirected_result = strongroom_files::output::take_redirected_result();
     match outcome {
         Ok(output) => {
-            if !has_redirected_result {
-                match json && !output.is_silent() {
-                    true => print_json_line(format_args!("{{\"error_code\":0,\"data\":{}}}", output.data())),
-                    false => print(&render_for_terminal(output)),
-                };
-            }
+            match json && !output.is_silent() {
+                true => print_json_line(format_args!("{{\"error_code\":0,\"data\":{}}}", output.data())),
+                false => print(&render_for_terminal(output)),
+            };
             for reason in reasons {
                 print_stderr(format_args!("strongroom: {}\n", escape_typed_words(reason)));
             }
@@ -239,14 +236,15 @@ pub(crate) fn install_collecting_logger() {
 static UNUSUAL_WORDS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 pub(crate) fn set_typed_words(words: &[OsString]) {
-    let words = words.iter().map(|word| word.to_string_lossy());
+    let is_unusual =
+        |word: &&OsString| word.as_encoded_bytes().iter().any(|byte| matches!(byte, b'\n' | b'`'));
+    let words = words.iter().filter(is_unusual).map(|word| word.to_string_lossy());
     // The value of `--label=VALUE` appears without its option.
     let values = words.map(|word| match word.split_once('=') {
         Some((option, value)) if option.starts_with("--") => value.to_owned(),
         _ => word.into_owned(),
     });
-    let mut unusual: Vec<_> =
-        values.filter(|value| value.contains(['\n', '`']) && !value.trim().is_empty()).collect();
+    let mut unusual: Vec<_> = values.filter(|value| !value.trim().is_empty()).collect();
     unusual.sort_by_key(|value| std::cmp::Reverse(value.len()));
     *locked(&UNUSUAL_WORDS) = unusual;
 }

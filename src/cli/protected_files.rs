@@ -3,7 +3,9 @@
 use crate::context::Context;
 use crate::output::{Failure, failure};
 use std::path::{Path, PathBuf};
-use strongroom_files::output::{FileSensitivity, PendingFile, build_write_error, is_same_file};
+use strongroom_files::output::{
+    FileSensitivity, PendingFile, build_write_error, is_among, is_same_file, is_standard_output,
+};
 use strongroom_files::system::real_path;
 use strongroom_model::config::Config;
 
@@ -22,11 +24,9 @@ pub(crate) fn reject_protected_output_path(
         return Err(failure!("{} is {what}, and was not overwritten.", path.display())
             .hint("specify another file with --out."));
     }
-    let named = context.input_files.iter().map(|(argument, file)| (argument.as_str(), file.as_path()));
-    let mut inputs = named.chain([("file", Path::new("/dev/stdin"))]);
-    let is_lost =
-        |(argument, file)| !(replaces_data && DATA_ARGUMENTS.contains(&argument)) && is_output(file);
-    if path.is_file() && inputs.any(is_lost) { Err(build_lost_input_error(path)) } else { Ok(()) }
+    let named = context.line.input_files(if replaces_data { &DATA_ARGUMENTS } else { &[] });
+    let inputs = named.chain((!replaces_data).then_some(Path::new("/dev/stdin")));
+    if is_among(path, inputs) { Err(build_lost_input_error(path)) } else { Ok(()) }
 }
 
 pub(crate) fn build_lost_input_error(path: &Path) -> Failure {
@@ -69,5 +69,7 @@ pub(crate) fn open_output(
     replaces_data: bool,
 ) -> Result<PendingFile, Failure> {
     reject_protected_output_path(context, path, replaces_data)?;
+    // In a pipe, `--json` still prints its object, after the result.
+    context.omits_report = is_standard_output(path) && (path.is_file() || !context.options.json);
     PendingFile::with_contents(path, contents, replaces_data).map_err(|error| build_write_error(path, &error))
 }

@@ -5,7 +5,6 @@ use crate::system::{self, real_path};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
 use strongroom_protocol::admin::report::{Failure, failure};
@@ -95,6 +94,16 @@ pub fn is_same_file(one: &Path, other: &Path) -> bool {
     resolved(one).is_some_and(|one| Some(one) == resolved(other))
 }
 
+/// Returns whether `file` exists, and is among `others`. There may be thousands of those.
+pub fn is_among<'a>(file: &Path, others: impl IntoIterator<Item = &'a Path>) -> bool {
+    let Some(length) = file.metadata().ok().filter(|file| file.is_file()).map(|file| file.len()) else {
+        return false;
+    };
+    others
+        .into_iter()
+        .any(|other| other.metadata().is_ok_and(|other| other.len() == length) && is_same_file(file, other))
+}
+
 /// Returns whether `path` is the pipe or the file to which standard output leads, as `/dev/stdout` is.
 pub fn is_standard_output(path: &Path) -> bool {
     #[cfg(unix)]
@@ -105,12 +114,9 @@ pub fn is_standard_output(path: &Path) -> bool {
     path == "/dev/stdout"
 }
 
-static HAS_REDIRECTED_RESULT: AtomicBool = AtomicBool::new(false);
-
-/// Returns whether a result has gone to the file behind standard output since the last call. A report that was printed
-/// now would become part of it.
-pub fn take_redirected_result() -> bool {
-    HAS_REDIRECTED_RESULT.swap(false, Ordering::Relaxed)
+/// Returns the length of what replacing `path` would overwrite, if anything.
+pub fn overwritten_length(path: &Path) -> Option<u64> {
+    path.metadata().ok().filter(|file| file.is_file() && file.len() > 0).map(|file| file.len())
 }
 
 pub enum PendingFile {
@@ -134,6 +140,11 @@ impl PendingFile {
     /// permissions.
     pub fn with_contents(path: &Path, contents: FileSensitivity, is_input: bool) -> io::Result<PendingFile> {
         let is_redirected = path.is_symlink() && path.is_file() && is_standard_output(path);
+        if is_redirected && is_input {
+            return Err(io::Error::other(
+                "it leads to the input, which would be overwritten while it is read",
+            ));
+        }
         let path = real_path(path).unwrap_or_else(|_| path.to_owned());
         let before = std::fs::metadata(&path).ok();
         let needs_truncation = !is_redirected && before.as_ref().is_some_and(|before| before.is_file());
@@ -150,7 +161,6 @@ impl PendingFile {
                 true => system::standard_output()?,
                 false => contents.options().create(true).open(&path)?,
             };
-            HAS_REDIRECTED_RESULT.fetch_or(is_redirected, Ordering::Relaxed);
             if is_narrowed {
                 queue_notice(format!("Warning: whoever has {} open can still read it.", path.display()));
                 system::make_private(&file).map_err(|_| {

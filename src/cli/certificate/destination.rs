@@ -67,9 +67,6 @@ impl DocumentOutput {
             .write_all(text.as_bytes())
             .and_then(|()| draft.commit())
             .map_err(|error| build_write_error(path, &error))?;
-        if self.is_standard_output() && !context.options.json {
-            return Ok(Output::silent());
-        }
         let path = path.display().to_string();
         Ok(Output::message(
             format!("The {what} was written to {path}."),

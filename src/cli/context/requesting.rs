@@ -83,7 +83,7 @@ impl Context {
         let list = connection
             .and_then(|connection| without_error_logging(|| send(connection, &ListRequests {}).ok()));
         let is_for_command =
-            |request: &RequestView| request.statement.act.kind().commands.contains(&&*self.command);
+            |request: &RequestView| request.statement.act.kind().commands.contains(&&*self.line.command);
         let is_requested = list.is_some_and(|list| list.requests.iter().any(is_for_command));
         if is_requested {
             output::reasons();

@@ -16,7 +16,7 @@ use report::BatchReport;
 use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_base::notices::queue_notice;
-use strongroom_files::output::is_same_file;
+use strongroom_files::output::is_among;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::ParamShape;
 use strongroom_operations::batch::hosts::{self, BatchHosts};
@@ -66,9 +66,7 @@ pub(super) fn run(
     inputs: Inputs,
     format: Option<SignatureFormat>,
 ) -> CommandResult {
-    if empty_output_file()
-        .is_some_and(|output| context.input_files.iter().any(|(_, file)| is_same_file(file, output)))
-    {
+    if empty_output_file().is_some_and(|output| is_among(output, context.line.input_files(&[]))) {
         queue_notice(format!("Warning: {EMPTIED_INPUT}"));
     }
     let reader = inputs.open()?;

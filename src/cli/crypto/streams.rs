@@ -11,7 +11,7 @@ use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use strongroom_base::warning::print_stderr;
 use strongroom_files::output::{
-    FileSensitivity, PendingFile, build_write_error, is_same_file, is_standard_output,
+    FileSensitivity, PendingFile, build_write_error, is_same_file, overwritten_length,
 };
 use strongroom_files::system::{self, END_OF_INPUT};
 use strongroom_operations::crypto::input::{InputSource, build_input_read_error};
@@ -109,8 +109,7 @@ impl<'a> OutputSink<'a> {
         // Print public results (signatures and ciphertexts) in base64, and secret results (plaintexts) as raw bytes.
         let as_text = matches!(contents, FileSensitivity::Public);
         // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.
-        let before = out.and_then(|path| path.metadata().ok());
-        let overwrites_file = before.is_some_and(|before| before.is_file() && before.len() > 0);
+        let overwrites_file = out.and_then(overwritten_length).is_some();
         let file = out.map(open).transpose()?;
         Ok(OutputSink { file, buffer: Vec::new(), as_text, as_json, overwrites_file, length: 0 })
     }
@@ -137,10 +136,6 @@ impl<'a> OutputSink<'a> {
         let length = self.length;
         if let Some((path, file)) = self.file {
             file.commit().map_err(|error| build_write_error(path, &error))?;
-            if is_standard_output(path) && !self.as_json {
-                // A message would become part of the result.
-                return Ok(Output::silent());
-            }
             let path = path.display().to_string();
             let sentence = format!("The {name} was written to {path}{remark}.");
             let finish = Output::message(sentence, json!({ "file": path, "bytes": length }));

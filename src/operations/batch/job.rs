@@ -68,21 +68,24 @@ impl Subject {
     }
 
     pub fn of_digest_line(line: &str) -> Subject {
-        let DigestLine { algorithm, digest, name } = DigestLine::parse(line);
+        Subject::of_parsed_line(&DigestLine::parse(line))
+    }
+
+    fn of_parsed_line(line: &DigestLine) -> Subject {
         Subject {
             line: None,
             had_digest: false,
-            algorithm: algorithm.to_owned(),
-            digest: Some(digest.to_owned()),
-            name: (!name.is_empty()).then(|| unquote(&name)),
+            algorithm: line.algorithm.to_owned(),
+            digest: Some(line.digest.to_owned()),
+            name: (!line.name.is_empty()).then(|| unquote(&line.name)),
         }
     }
 
     /// Reads a line that another tool has written. Spaces and quotes at the ends of a name belong to it if there is
     /// such a file.
     pub fn of_checksum_line(line: &str) -> Subject {
-        let mut subject = Subject::of_digest_line(line);
         let parsed = DigestLine::parse(line);
+        let mut subject = Subject::of_parsed_line(&parsed);
         let literal = literal_name(line, parsed.digest).unwrap_or(parsed.name);
         match subject.name.as_deref() {
             Some(name) if name == literal => {}

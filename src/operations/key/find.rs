@@ -5,6 +5,7 @@ use super::namesakes::{NAMESAKE_ATTRIBUTES, are_undisputed, is_own, prefer_own, 
 use super::state::{AttributeReader, read_bytes_attribute, read_text_attribute};
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
+use std::cell::LazyCell;
 use strongroom_base::format;
 use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
@@ -134,11 +135,12 @@ pub fn confirm_by_private_key(
         private_keys.extend(find_by_other_name(session, name, &[CKO_PRIVATE_KEY])?);
     }
     let public_value = |key| AttributeReader { session, key }.bytes(CKA_PUBLIC_KEY_INFO);
+    let expected = LazyCell::new(|| public_value(key));
     let mut candidates = vec![key];
     let mut has_private_half = false;
     let mut other_half = None;
     for private in private_keys {
-        if public_value(private) == public_value(key) {
+        if public_value(private) == *expected {
             has_private_half = true;
         } else if read_source(session, key)?.belongs_with(&read_source(session, private)?) {
             other_half = Some(private);
@@ -148,7 +150,7 @@ pub fn confirm_by_private_key(
     }
     match prefer_own(session, name, candidates)?[..] {
         [only] if only == key => match other_half {
-            Some(private) if !has_private_half && !public_value(key).is_empty() => {
+            Some(private) if !has_private_half && !expected.is_empty() => {
                 Err(build_split_name_error(session, name, private, key)?)
             }
             _ => Ok(key),

@@ -22,13 +22,15 @@ pub(super) const NAMESAKE_ATTRIBUTES: [AttributeType; 5] = [
     ObjectSource::ATTRIBUTES[0],
     ObjectSource::ATTRIBUTES[1],
 ];
+const PUBLIC_KEY_COLUMN: usize = 2;
 
 /// Returns whether the caller has stored all these objects, or without a login, whether one user has, and they
 /// are all of one key.
 pub(super) fn are_undisputed(session: &Session, namesakes: &ObjectPage) -> Result<bool, Failure> {
     let Some(first) = namesakes.rows.first().map(|row| ObjectSource::from_row(row)) else { return Ok(false) };
     let has_same_source = |row: &AttributeResults| ObjectSource::from_row(row).is_stored_by(first.owner());
-    let has_same_key = |row: &AttributeResults| row.get(2) == namesakes.rows[0].get(2);
+    let has_same_key =
+        |row: &AttributeResults| row.get(PUBLIC_KEY_COLUMN) == namesakes.rows[0].get(PUBLIC_KEY_COLUMN);
     if namesakes.remaining > 0 || !namesakes.rows.iter().all(|row| has_same_source(row) && has_same_key(row))
     {
         return Ok(false);

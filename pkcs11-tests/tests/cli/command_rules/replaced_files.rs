@@ -93,6 +93,16 @@ fn appending_loses_nothing_and_an_emptied_input_fails() {
 }
 
 #[test]
+fn standard_output_does_not_write_into_the_input() {
+    for redirection in ["1<>", ">>"] {
+        fixture().copy().output(&format!(
+            "cp data before; if strongroom crypto encrypt aes data --out /dev/stdout {redirection}data 2>error; then exit 1; fi
+            cmp before data; grep 'leads to the input' error"
+        ));
+    }
+}
+
+#[test]
 fn a_result_in_the_file_behind_standard_output_is_whole_and_private() {
     for format in ["", "--json"] {
         fixture().copy().output(&format!(

@@ -14,7 +14,7 @@ use std::path::Path;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::text::{escape_json, printable};
 use strongroom_files::output::{
-    FileSensitivity, PendingFile, build_write_error, is_same_file, is_standard_output,
+    FileSensitivity, PendingFile, build_write_error, is_same_file, is_standard_output, overwritten_length,
 };
 use strongroom_model::Purpose;
 use strongroom_operations::batch::Batch;
@@ -206,7 +206,7 @@ struct ResultFile<'a> {
 impl<'a> ResultFile<'a> {
     fn open(context: &mut Context, path: &'a Path, inputs: &Inputs) -> Result<ResultFile<'a>, Failure> {
         let is_list = inputs.is_list(path);
-        let former_length = path.metadata().ok().map(|file| file.len()).filter(|length| *length > 0);
+        let former_length = overwritten_length(path);
         let file = open_output(context, path, FileSensitivity::Public, is_list)?;
         Ok(ResultFile { path, file, former_length, is_list, withheld: String::new() })
     }
