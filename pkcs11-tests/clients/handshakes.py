@@ -2,7 +2,7 @@
 """TLS connections, one request on each, counted; none may fail.
 
 Usage: handshakes.py PORT CA.pem [--version 1.2|1.3] [--count N | --until FILE] [--threads N] [--ciphers LIST]
-                     [--failures-allowed N] [--pause SECONDS]
+                     [--failures-allowed N] [--pause SECONDS] [--outage SECONDS]
 
 Every connection is new and resumes nothing, so that each one is a signature by the server's key. It ends
 after N connections, or when FILE appears. It prints `handshakes N, failed M`, each kind of failure once, and
@@ -50,7 +50,7 @@ class Load:
             return self.started <= self.arguments.count
 
     def connect(self):
-        with socket.create_connection(("127.0.0.1", self.arguments.port), 20) as plain:
+        with socket.create_connection(("127.0.0.1", self.arguments.port), 20 + self.arguments.outage) as plain:
             with self.context.wrap_socket(plain, server_hostname="localhost") as tls:
                 tls.sendall(REQUEST)
                 answer = b""
@@ -87,6 +87,7 @@ def main():
     parser.add_argument("--ciphers")
     parser.add_argument("--failures-allowed", type=int, default=0)
     parser.add_argument("--pause", type=float, default=0)
+    parser.add_argument("--outage", type=float, default=0, help="how long the server may wait for its service")
     load = Load(parser.parse_args())
     threads = [threading.Thread(target=load.run) for _ in range(load.arguments.threads)]
     for thread in threads:

@@ -23,12 +23,13 @@ start_daemon() { # start_daemon NAME CLIENT PID-FILE COMMAND…: CLIENT names th
 listens() { [ -n "$(ss -Htln "sport = :${ports[$1]}")" ]; }
 has_connection() { [ -n "$(ss -Htn "sport = :${ports[$1]}")" ]; }
 
-serves() { # serves NAME COUNT [THREADS]
-    env -u OPENSSL_CONF python3 "$clients/handshakes.py" "${ports[$1]}" "$work/ca.pem" --count "$2" --threads "${3:-$2}"
+serves() { # serves NAME COUNT [THREADS [OPTION…]]
+    env -u OPENSSL_CONF python3 "$clients/handshakes.py" "${ports[$1]}" "$work/ca.pem" --count "$2" --threads "${3:-$2}" "${@:4}"
 }
 
 begin_requests() { # begin_requests NAME COUNT: `ended` waits for them
-    background "$1.requests" serves "$1" "$2"
+    # The outage lasts until every server has its request, which takes long on a busy machine. The library waits 30 s.
+    background "$1.requests" serves "$1" "$2" "$2" --outage 30
     requests[$1]=$1.requests:$child
     # A request that has failed already is reported later.
     wait_for eval "has_connection $1 || test -s '$work/$1.requests'"
