@@ -333,7 +333,8 @@ pub fn run(build: BuildInfo) -> ExitCode {
             let mut context = Context::new(arguments.options.clone());
             let outcome = arguments.execute(&mut context);
             context.close();
-            output::print_command_result(&outcome, context.options.json)
+            let would_damage_input = outcome.is_err() && protected_files::prints_into_input(&context);
+            output::print_command_result(&outcome, context.options.json && !would_damage_input)
         }
         Err(error) => {
             let line = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());

@@ -61,6 +61,11 @@ fn list_protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>,
     Ok(files)
 }
 
+/// Returns whether standard output leads to one of the command's input files.
+pub(crate) fn prints_into_input(context: &Context) -> bool {
+    is_among(Path::new("/dev/stdout"), context.line.input_files(&[]))
+}
+
 /// Starts writing the `--out` file, unless [`reject_protected_output_path`] rejects it.
 pub(crate) fn open_output(
     context: &mut Context,

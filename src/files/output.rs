@@ -66,6 +66,9 @@ pub fn build_write_error(path: &Path, error: &io::Error) -> Failure {
         return failure!("{name} is a directory.").hint("specify a file, not a directory.");
     }
     match error.kind() {
+        ErrorKind::AlreadyExists if is_standard_output(path) || path.exists() && !path.is_file() => {
+            failure!("{name} already exists, as a device or a pipe.").hint("specify a new file with --out.")
+        }
         ErrorKind::AlreadyExists => failure!("{name} already exists, and was not overwritten.")
             .hint("specify another file with --out, or remove the existing file first."),
         ErrorKind::NotFound => failure!("{name} cannot be written: its directory does not exist.")
@@ -162,7 +165,9 @@ impl PendingFile {
                 false => contents.options().create(true).open(&path)?,
             };
             if is_narrowed {
-                queue_notice(format!("Warning: whoever has {} open can still read it.", path.display()));
+                if !is_redirected {
+                    queue_notice(format!("Warning: whoever has {} open can still read it.", path.display()));
+                }
                 system::make_private(&file).map_err(|_| {
                     io::Error::other("other accounts can read it, and only its owner can change that")
                 })?;

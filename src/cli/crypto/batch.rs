@@ -8,6 +8,7 @@ use super::streams::{EMPTIED_INPUT, empty_output_file};
 use crate::context::Context;
 use crate::ignored;
 use crate::output::{CommandResult, Failure, usage};
+use crate::protected_files::prints_into_input;
 use cryptoki_sys::{CKK_EC, CKK_RSA};
 #[cfg(feature = "fuzzing")]
 pub(crate) use input::fuzzing;
@@ -16,7 +17,6 @@ use report::BatchReport;
 use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_base::notices::queue_notice;
-use strongroom_files::output::is_among;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::ParamShape;
 use strongroom_operations::batch::hosts::{self, BatchHosts};
@@ -66,7 +66,7 @@ pub(super) fn run(
     inputs: Inputs,
     format: Option<SignatureFormat>,
 ) -> CommandResult {
-    if empty_output_file().is_some_and(|output| is_among(output, context.line.input_files(&[]))) {
+    if empty_output_file().is_some() && prints_into_input(context) {
         queue_notice(format!("Warning: {EMPTIED_INPUT}"));
     }
     let reader = inputs.open()?;

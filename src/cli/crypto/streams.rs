@@ -9,9 +9,10 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
+use strongroom_base::notices::queue_notice;
 use strongroom_base::warning::print_stderr;
 use strongroom_files::output::{
-    FileSensitivity, PendingFile, build_write_error, is_same_file, overwritten_length,
+    FileSensitivity, PendingFile, build_write_error, is_same_file, is_standard_output, overwritten_length,
 };
 use strongroom_files::system::{self, END_OF_INPUT};
 use strongroom_operations::crypto::input::{InputSource, build_input_read_error};
@@ -111,6 +112,11 @@ impl<'a> OutputSink<'a> {
         // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.
         let overwrites_file = out.and_then(overwritten_length).is_some();
         let file = out.map(open).transpose()?;
+        if !context.omits_report && out.is_some_and(is_standard_output) {
+            queue_notice(
+                "Warning: the object of --json follows the result. For a pipe, omit --out or --json.".into(),
+            );
+        }
         Ok(OutputSink { file, buffer: Vec::new(), as_text, as_json, overwrites_file, length: 0 })
     }
 

@@ -61,7 +61,10 @@ pub(super) fn may_begin(head: &[u8]) -> bool {
     let has_block = head.windows(DIGITS_PER_BLOCK).any(|run| run.iter().all(is_digit));
     match head.len() {
         0 => false,
-        1..MIN_TEXT_LENGTH => decode(head).is_some(),
+        1..MIN_TEXT_LENGTH => match head.trim_ascii() {
+            [b'"', quoted @ .., b'"'] => decode(quoted).is_some(),
+            _ => decode(head).is_some(),
+        },
         _ => is_text || has_block || Base64Decoder::default().decode(head).is_some(),
     }
 }

@@ -94,7 +94,7 @@ fn appending_loses_nothing_and_an_emptied_input_fails() {
 
 #[test]
 fn standard_output_does_not_write_into_the_input() {
-    for redirection in ["1<>", ">>"] {
+    for redirection in ["1<>", ">>", "--json 1<>"] {
         fixture().copy().output(&format!(
             "cp data before; if strongroom crypto encrypt aes data --out /dev/stdout {redirection}data 2>error; then exit 1; fi
             cmp before data; grep 'leads to the input' error"
@@ -111,4 +111,13 @@ fn a_result_in_the_file_behind_standard_output_is_whole_and_private() {
             cat data ca.pem data ca.pem | cmp - plain; test $(stat -c %a plain) = 600"
         ));
     }
+}
+
+#[test]
+fn a_json_batch_on_standard_output_ends_with_its_report() {
+    fixture().copy().output(
+        "strongroom --json crypto sign site data ca.pem --out /dev/stdout | grep '.signatures.:2'
+        if strongroom --json crypto sign site no such --out /dev/stdout >>data; then exit 1; fi
+        grep -a '2 of 2 files' data",
+    );
 }

@@ -14,7 +14,7 @@ use std::path::Path;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::text::{escape_json, printable};
 use strongroom_files::output::{
-    FileSensitivity, PendingFile, build_write_error, is_same_file, is_standard_output, overwritten_length,
+    FileSensitivity, PendingFile, build_write_error, is_same_file, overwritten_length,
 };
 use strongroom_model::Purpose;
 use strongroom_operations::batch::Batch;
@@ -156,8 +156,7 @@ impl<'a> BatchReport<'a> {
         self.progress.finish();
         self.messages.into_iter().for_each(queue_notice);
         let (stop_cause, inputs) = (written?, format_count(self.count, self.noun));
-        let path = self.file.as_ref().map(|file| file.path).filter(|path| !is_standard_output(path));
-        let path = path.map(|path| path.display().to_string());
+        let path = self.file.as_ref().map(|file| file.path.display().to_string());
         // Keep the signatures that were made, but do not replace an existing file with nothing but failures.
         if let Some(file) = self.file
             && self.count > self.failed
