@@ -376,7 +376,9 @@ impl Error {
         if QUIET.get() {
             return self;
         }
-        log::warn!("{}: {cause}", self.name());
+        if !IS_LOG_BYPASSED.get() {
+            log::warn!("{}: {cause}", self.name());
+        }
         REASONS.with(|reasons| {
             if let Some(reasons) = reasons.borrow_mut().as_mut() {
                 reasons.push((self, printable(&cause.to_string())));
@@ -388,6 +390,7 @@ impl Error {
 
 thread_local! {
     static QUIET: Cell<bool> = const { Cell::new(false) };
+    static IS_LOG_BYPASSED: Cell<bool> = const { Cell::new(false) };
     // The causes of errors, collected only while the call trace or a service needs them. This thread-local has no
     // destructor, because other libraries may still call into this library while the thread exits.
     static REASONS: RefCell<ManuallyDrop<Option<Reasons>>> = const { RefCell::new(ManuallyDrop::new(None)) };
@@ -407,6 +410,17 @@ pub fn with_reasons<T>(f: impl FnOnce() -> T) -> (T, Reasons) {
     }
     REASONS.with_borrow_mut(|reasons| **reasons = outer);
     (result, own)
+}
+
+/// Runs `f`, and returns the causes of its error instead of logging them.
+pub fn with_quiet_reason<T>(f: impl FnOnce() -> Result<T>) -> std::result::Result<T, String> {
+    let before = IS_LOG_BYPASSED.replace(true);
+    let (result, reasons) = with_reasons(f);
+    IS_LOG_BYPASSED.set(before);
+    let causes: Vec<_> = reasons.into_iter().map(|(_, cause)| cause).collect();
+    result.map_err(|error| {
+        if causes.is_empty() { error.to_string() } else { format!("{error}: {}", causes.join("; ")) }
+    })
 }
 
 /// Restores [`QUIET`] when dropped, even after a panic.

@@ -103,7 +103,9 @@ fn seal_state_name(state: SealState) -> &'static str {
 /// environment variable that holds the passphrase.
 fn describe_key_location(config: &SealConfig) -> String {
     let path = match config {
-        SealConfig::KeyFile(path) | SealConfig::Passphrase(PassphraseSource::File(path)) => path.clone(),
+        SealConfig::KeyFile(path)
+        | SealConfig::DropInKeyFile(path)
+        | SealConfig::Passphrase(PassphraseSource::File(path)) => path.clone(),
         SealConfig::Credential { name, directory: folder } => {
             folder.as_deref().unwrap_or(Path::new("")).join(name)
         }

@@ -19,7 +19,7 @@ pub(crate) use strongroom_protocol::admin::wording::format_count;
 #[cfg(unix)]
 pub(crate) fn describe_seal(config: &SealConfig) -> String {
     match config {
-        SealConfig::KeyFile(path) => format!("key file {}", path.display()),
+        SealConfig::KeyFile(path) | SealConfig::DropInKeyFile(path) => format!("key file {}", path.display()),
         SealConfig::Credential { name, .. } => format!("credential {name}"),
         SealConfig::Passphrase(_) => "passphrase".into(),
     }

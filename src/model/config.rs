@@ -8,6 +8,7 @@
 mod address;
 mod allow;
 mod cluster;
+mod drop_in;
 mod file;
 mod host_name;
 mod kms;
@@ -23,10 +24,11 @@ pub mod windows;
 pub use address::parse_listen_address;
 pub use allow::{AllowSwitch, AllowedSwitches};
 pub use cluster::{ClusterConfig, Durability, EtcdConfig, ExternalEtcd, ManagedEtcd};
+pub use drop_in::{DropInSlot, become_drop_in, is_drop_in};
 pub use host_name::{is_same_host, resolve_host_name};
 pub use kms::{KmsAccessRule, KmsConfig, KmsUser, principal_may_use_key};
 pub use password::{parse_password_file, passphrase_spellings, trim_line_endings};
-pub use paths::{base_directory, distrust_environment, variable};
+pub use paths::{base_directory, distrust_environment, variable, variable_even_if_empty};
 pub use remote_slot::{Address, MAX_HOSTS, RemoteSlot};
 pub use service::{ClientConfig, ServiceConfig};
 pub use strongroom_base::text::{read_small, text};
@@ -109,6 +111,8 @@ pub struct SlotConfig {
     /// `[slot.cluster]`: the etcd cluster through which this token is replicated to other hosts. If absent, the token
     /// is not replicated.
     pub cluster: Option<ClusterConfig>,
+    /// Set for a token of the drop-in for SoftHSM2. No option sets it.
+    pub drop_in: Option<DropInSlot>,
 }
 
 /// Another product whose default attribute values a slot emulates, for programs that were written for that product.
@@ -162,6 +166,10 @@ impl SlotConfig {
         self.cluster.as_ref().is_some_and(|cluster| cluster.background)
     }
 
+    pub fn disables_mechanism(&self, mechanism: u64) -> bool {
+        self.drop_in.as_ref().is_some_and(|slot| slot.disabled_mechanisms.contains(&mechanism))
+    }
+
     /// Returns the settings of the slot's managed etcd, if it has one.
     pub fn managed_etcd(&self) -> Option<&ManagedEtcd> {
         self.cluster.as_ref()?.managed()
@@ -187,6 +195,7 @@ impl SlotConfig {
             token_ivs: false,
             allow: AllowedSwitches::default(),
             cluster: None,
+            drop_in: None,
         }
     }
 }
@@ -215,6 +224,8 @@ impl KdfCost {
 pub enum SealConfig {
     /// `key_file`: a file of mode 0600 that contains 32 random bytes. C_InitToken creates it if it does not exist.
     KeyFile(PathBuf),
+    /// The key file of a token of the drop-in. It may have any mode, because scripts run `chmod -R` on its directory.
+    DropInKeyFile(PathBuf),
     /// `credential`: a systemd credential with the same contents as a key file (`LoadCredentialEncrypted=`). It is read
     /// from the file of this name in `$CREDENTIALS_DIRECTORY`.
     Credential {
@@ -242,7 +253,9 @@ impl SealConfig {
     /// an environment variable.
     pub fn file(&self) -> Option<&Path> {
         match self {
-            SealConfig::KeyFile(path) | SealConfig::Passphrase(PassphraseSource::File(path)) => Some(path),
+            SealConfig::KeyFile(path)
+            | SealConfig::DropInKeyFile(path)
+            | SealConfig::Passphrase(PassphraseSource::File(path)) => Some(path),
             _ => None,
         }
     }

@@ -4,8 +4,18 @@
 
 use cryptoki_sys::*;
 pub use strongroom_pkcs11::*;
+use strongroom_softhsm2::mark;
 
-/// Defines the exported functions that a program may call first. Each one registers replication support, and then calls
+/// `strongroom install-library --softhsm2` changes these bytes in a copy of the file.
+static MARK: mark::LibraryMark = mark::ORDINARY;
+
+fn prepare() {
+    strongroom_replication::register();
+    // SAFETY: the pointer is to a static. The read is volatile, because the compiler must not assume its value.
+    mark::obey(&unsafe { (&raw const MARK).read_volatile() });
+}
+
+/// Defines the exported functions that a program may call first. Each one calls [`prepare`], and then
 /// the `strongroom_pkcs11` function of the same name.
 macro_rules! first_calls {
     ($(fn $name:ident($($argument:ident: $type:ty),*);)*) => {$(
@@ -13,7 +23,7 @@ macro_rules! first_calls {
         /// As for the `strongroom_pkcs11` function of the same name.
         #[unsafe(no_mangle)]
         pub unsafe extern "C" fn $name($($argument: $type),*) -> CK_RV {
-            strongroom_replication::register();
+            prepare();
             // SAFETY: these are the caller's unchanged arguments.
             unsafe { strongroom_pkcs11::$name($($argument),*) }
         }

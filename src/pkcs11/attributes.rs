@@ -54,6 +54,12 @@ unsafe fn read_template_at_depth(
     let read_attribute = |index: CK_ULONG| unsafe {
         let raw_attribute = read(list.wrapping_add(index as usize))?;
         let value = read_value(&raw_attribute, purpose, depth).map_err(|error| match purpose {
+            TemplatePurpose::Object
+                if error == Error::AttributeTypeInvalid && raw_attribute.type_ == CKA_SUBPRIME =>
+            {
+                error
+                    .because("CKA_SUBPRIME in the template: the key types DSA and X9.42 DH are not supported")
+            }
             TemplatePurpose::Object => {
                 error.because(format_args!("{} in the template", attribute_label(raw_attribute.type_)))
             }

@@ -1,10 +1,12 @@
 //! The general-purpose functions, such as C_Initialize and C_Finalize (PKCS#11 3.2 §5.4).
 
 use super::memory::{pad_with_spaces, read_c_string, read_if_mapped, write};
-use super::{c_functions, early_c_functions, fork, intercept_traced_calls, remote, trace};
+use super::{c_functions, drop_in, early_c_functions, fork, intercept_traced_calls, remote, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
+use strongroom_model::config::is_drop_in;
 use strongroom_session::Library;
+use strongroom_softhsm2::slots;
 
 pub const MANUFACTURER: &str = "Strongroom";
 /// The hardware and firmware version reported for slots and tokens. It never changes, so that hosts running different
@@ -43,7 +45,10 @@ early_c_functions! {
     fn C_Initialize(pInitArgs: CK_VOID_PTR) {
         let (config, threads) = read_initialize_args(pInitArgs.cast())?;
         fork::register_fork_handlers();
-        let initialized = Library::initialize(config.as_deref(), threads);
+        let initialized = match is_drop_in() {
+            true => slots::initialize(),
+            false => Library::initialize(config.as_deref(), threads),
+        };
         intercept_traced_calls();
         initialized?;
         remote::initialize(Library::remote_slots());
@@ -62,7 +67,7 @@ early_c_functions! {
 
 c_functions! {
     fn C_GetInfo(pInfo: *mut CK_INFO) |_| {
-        let info = CK_INFO {
+        let mut info = CK_INFO {
             cryptokiVersion: CK_VERSION { major: 3, minor: 2 },
             manufacturerID: pad_with_spaces(MANUFACTURER),
             flags: 0,
@@ -72,6 +77,9 @@ c_functions! {
                 minor: env!("CARGO_PKG_VERSION_MINOR").parse().unwrap_or_default(),
             },
         };
+        if is_drop_in() {
+            drop_in::adapt_library_info(&mut info);
+        }
         write(pInfo, info)
     }
 

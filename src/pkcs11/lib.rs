@@ -10,6 +10,7 @@ mod asynchronous;
 mod attributes;
 #[cfg(target_env = "gnu")]
 mod dns_timeout;
+mod drop_in;
 mod fork;
 mod general;
 mod keys;

@@ -204,13 +204,21 @@ pub(crate) unsafe fn read_mechanism_into(
     unsafe {
         let address = input;
         let input = read(address)?;
-        let row = mechanism::find(input.mechanism);
+        let row =
+            mechanism::find(input.mechanism).map_err(|_| build_unknown_mechanism_error(input.mechanism));
         let row = row.and_then(|row| {
             read_params_into(params, row.params, input.pParameter.cast(), input.ulParameterLen).map(|()| row)
         });
         trace::annotate_input(address, || trace_format::format_mechanism(&input, row.map(|_| &*params)));
         row
     }
+}
+
+#[cold]
+fn build_unknown_mechanism_error(mechanism: CK_MECHANISM_TYPE) -> Error {
+    Error::MechanismInvalid.because(format_args!(
+        "the mechanism {mechanism:#x} is not supported; in particular, none uses MD5, DSA, GOST or single DES"
+    ))
 }
 
 /// Reads a parameter structure. Returns `MechanismParamInvalid` unless `length` is exactly the structure's size.

@@ -2,13 +2,14 @@
 
 use super::general::{HARDWARE_VERSION, MANUFACTURER};
 use super::memory::{declare_list_output, pad_with_spaces, read_pin, read_text_field, write, write_list};
-use super::{c_functions, remote, require_non_null, trace};
+use super::{c_functions, drop_in, remote, require_non_null, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_model::config::AllowedSwitches;
+use strongroom_model::config::{SlotConfig, is_drop_in};
 use strongroom_model::mechanism;
 use strongroom_model::token::TokenDetails;
 use strongroom_session::{Library, SessionCounts};
+use strongroom_softhsm2::slots as drop_in_slots;
 
 const LABEL_LENGTH: usize = 32;
 
@@ -35,11 +36,11 @@ fn build_token_info(info: &TokenDetails, counts: SessionCounts) -> CK_TOKEN_INFO
     }
 }
 
-/// Returns the result of C_GetMechanismInfo on a slot that relaxes the rules in `allowed`.
-fn mechanism_info(kind: CK_MECHANISM_TYPE, allowed: AllowedSwitches) -> Result<CK_MECHANISM_INFO> {
+/// Returns the result of C_GetMechanismInfo.
+fn mechanism_info(kind: CK_MECHANISM_TYPE, slot: &SlotConfig) -> Result<CK_MECHANISM_INFO> {
     let row = mechanism::find(kind)?;
-    let ((min_size, max_size), flags) = (row.reported_key_sizes(), row.enabled_flags(allowed));
-    if flags == 0 {
+    let ((min_size, max_size), flags) = (row.reported_key_sizes(), row.enabled_flags(slot.allow));
+    if flags == 0 || slot.disables_mechanism(kind) {
         return Err(Error::MechanismInvalid);
     }
     Ok(CK_MECHANISM_INFO { ulMinKeySize: min_size, ulMaxKeySize: max_size, flags })
@@ -50,12 +51,16 @@ pub fn enabled_mechanisms(
     library: &Library,
     slot: CK_SLOT_ID,
 ) -> Result<impl Iterator<Item = (CK_MECHANISM_TYPE, CK_MECHANISM_INFO)> + use<>> {
-    let allowed = library.relaxed_rules(slot)?;
-    Ok(mechanism::all().filter_map(move |row| Some((row.id, mechanism_info(row.id, allowed).ok()?))))
+    let slot = library.token(slot)?.config();
+    Ok(mechanism::all().filter_map(move |row| Some((row.id, mechanism_info(row.id, slot).ok()?))))
 }
 
 c_functions! {
     fn C_GetSlotList(tokenPresent: CK_BBOOL, pSlotList: *mut CK_SLOT_ID, pulCount: *mut CK_ULONG) |library| {
+        if is_drop_in() {
+            let slots = drop_in_slots::list(library, pSlotList.is_null());
+            return write_list(pSlotList, require_non_null(pulCount)?, &slots);
+        }
         let mut slots = [library.slots(), remote::slots(tokenPresent != CK_FALSE)].concat();
         slots.sort_unstable();
         write_list(pSlotList, require_non_null(pulCount)?, &slots)
@@ -66,20 +71,26 @@ c_functions! {
             CKF_TOKEN_PRESENT | if is_removable { CKF_REMOVABLE_DEVICE } else { 0 }
         });
         let flags = local_flags.or_else(|| remote::slot_presence_flags(slotID)).ok_or(Error::SlotIdInvalid)?;
-        let info = CK_SLOT_INFO {
+        let mut info = CK_SLOT_INFO {
             slotDescription: pad_with_spaces(&format!("Strongroom slot {slotID}")),
             manufacturerID: pad_with_spaces(MANUFACTURER),
             flags,
             hardwareVersion: HARDWARE_VERSION,
             firmwareVersion: HARDWARE_VERSION,
         };
+        if is_drop_in() {
+            drop_in::adapt_slot_info(&mut info, slotID);
+        }
         write(pInfo, info)
     }
 
     fn C_GetTokenInfo(slotID: CK_SLOT_ID, pInfo: *mut CK_TOKEN_INFO) |library| {
         let pInfo = require_non_null(pInfo)?;
         let (info, counts) = library.token_info(slotID)?;
-        let c_info = build_token_info(&info, counts);
+        let mut c_info = build_token_info(&info, counts);
+        if let Some(slot) = &library.token(slotID)?.config().drop_in {
+            drop_in::adapt_token_info(&mut c_info, slot);
+        }
         trace::annotate_output(pInfo, || format!("{:?}, flags {:#x}", info.label, c_info.flags));
         write(pInfo, c_info)
     }
@@ -91,14 +102,16 @@ c_functions! {
     }
 
     fn C_GetMechanismInfo(slotID: CK_SLOT_ID, kind: CK_MECHANISM_TYPE, pInfo: *mut CK_MECHANISM_INFO) |library| {
-        write(pInfo, mechanism_info(kind, library.relaxed_rules(slotID)?)?)
+        write(pInfo, mechanism_info(kind, library.token(slotID)?.config())?)
     }
 
     fn C_InitToken(slotID: CK_SLOT_ID, pPin: *mut CK_UTF8CHAR, ulPinLen: CK_ULONG, pLabel: *mut CK_UTF8CHAR) |library| {
         let pin = read_pin(pPin, ulPinLen)?;
-        let label = String::from_utf8(read_text_field(pLabel, LABEL_LENGTH)?).map_err(|_| Error::ArgumentsBad)?;
+        let label = String::from_utf8(read_text_field(pLabel, LABEL_LENGTH)?)
+            .map_err(|_| Error::ArgumentsBad.because("a token's label must be UTF-8"))?;
         trace::annotate_input(pLabel, || format!("{label:?}"));
-        library.init_token(slotID, &pin, label.trim_end_matches(' '))
+        let init_token = if is_drop_in() { drop_in_slots::init_token } else { Library::init_token };
+        init_token(library, slotID, &pin, label.trim_end_matches(' '))
     }
 
     fn C_InitPIN(hSession: CK_SESSION_HANDLE, pPin: *mut CK_UTF8CHAR, ulPinLen: CK_ULONG) |library| {

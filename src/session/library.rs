@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Rank, RwLock};
 use strongroom_crypto as crypto;
-use strongroom_model::config::{AllowedSwitches, Config, RemoteSlot};
+use strongroom_model::config::{AllowedSwitches, Config, RemoteSlot, SlotConfig};
 use strongroom_model::token::TokenDetails;
 use strongroom_token::replica::sync::cluster_sync;
 use strongroom_token::{Login, Token};
@@ -21,7 +21,7 @@ pub struct Library {
     /// The process's fork count ([`SessionTable::fork_count`]) at the last C_Initialize. If the current count differs,
     /// this process is a forked child.
     forks_at_initialize: AtomicU64,
-    /// The slots whose token files this process opens itself. C_Finalize empties the list. The exception is a forked
+    /// The slots whose token files this process opens itself, by ID. C_Finalize empties the list. The exception is a forked
     /// child, which keeps the parent's slot configurations for its own C_Initialize.
     pub(super) slots: RwLock<Vec<&'static LocalSlot>>,
     pub(super) sessions: SessionTable<SessionState>,
@@ -70,12 +70,23 @@ impl Library {
     /// starts afresh. Unless it names a configuration, it keeps its parent's: servers such as nginx clear their
     /// workers' environment, and HAProxy confines its workers to a directory without the file.
     pub fn initialize(config: Option<&str>, threads: bool) -> Result<()> {
-        Self::open(config.is_none(), threads, || {
-            let config = Config::load(config)?;
-            logger::install(&config);
-            tracer::install(&config);
-            Ok(config)
-        })
+        Self::initialize_from(config.is_none(), threads, || Config::load(config))
+    }
+
+    /// Like [`Library::initialize`], with the configuration that `load` returns. With `inherits`, a forked child keeps its
+    /// parent's instead.
+    pub fn initialize_from(
+        inherits: bool,
+        threads: bool,
+        load: impl FnOnce() -> Result<Config>,
+    ) -> Result<()> {
+        Self::open(inherits, threads, || load().inspect(Self::start_logging))
+    }
+
+    /// Opens the log and the trace. Only a `load` of [`Library::initialize_from`] that wants to log needs to call it.
+    pub fn start_logging(config: &Config) {
+        logger::install(config);
+        tracer::install(config);
     }
 
     /// Initialises the library for the CLI, with a configuration that is already loaded. Unlike C_Initialize, it sets
@@ -220,8 +231,8 @@ impl Library {
     /// library during the call.
     pub(super) fn slot(&self, id: u64) -> Result<&'static LocalSlot> {
         let slots = self.slots.read();
-        let found = slots.iter().find(|slot| slot.id == id && self.open.load(Ordering::Acquire));
-        found.copied().ok_or(Error::SlotIdInvalid)
+        let found = slots.binary_search_by_key(&id, |slot| slot.id).ok().filter(|_| self.is_open());
+        found.map(|index| slots[index]).ok_or(Error::SlotIdInvalid)
     }
 
     /// Returns a slot's token, for the CLI, which needs more than the session API offers.
@@ -242,7 +253,7 @@ impl Library {
 
     /// Returns whether a slot is configured as removable, or `None` if it is not a local slot.
     pub fn is_removable(&self, id: u64) -> Option<bool> {
-        self.slots.read().iter().find(|slot| slot.id == id).map(|slot| slot.token.config().removable)
+        self.slot(id).ok().map(|slot| slot.token.config().removable)
     }
 
     /// Returns the IDs of the local slots, sorted. Every slot has a token present.
@@ -252,7 +263,31 @@ impl Library {
 
     pub fn token_info(&self, slot: u64) -> Result<(TokenDetails, SessionCounts)> {
         let slot = self.slot(slot)?;
-        Ok((slot.token.info()?, *slot.counts.read()))
+        let info = slot.token.info();
+        self.save_descriptors(slot);
+        Ok((info?, *slot.counts.read()))
+    }
+
+    /// Closes a token's file that no session needs, if the drop-in has too many tokens to keep all of them open.
+    pub(super) fn save_descriptors(&self, slot: &LocalSlot) {
+        const MAX_OPEN_TOKENS: usize = 32;
+        if slot.token.config().drop_in.is_some() && self.slots.read().len() > MAX_OPEN_TOKENS {
+            slot.close_file_if_idle();
+        }
+    }
+
+    /// Adds the slot that `choose` returns for the present ones, atomically. It replaces one with its ID, which must
+    /// have no token. Returns whether there was a slot to add.
+    pub fn add_slot(&self, choose: impl FnOnce(&[&SlotConfig]) -> Option<SlotConfig>) -> bool {
+        let mut slots = self.slots.write();
+        let present: Vec<_> = slots.iter().map(|slot| slot.token.config()).collect();
+        let Some(config) = choose(&present) else { return false };
+        let new = &*Box::leak(Box::new(LocalSlot::new(config)));
+        match slots.binary_search_by_key(&new.id, |slot| slot.id) {
+            Ok(index) => slots[index] = new,
+            Err(index) => slots.insert(index, new),
+        }
+        true
     }
 
     /// Implements C_WaitForSlotEvent. No slot event ever occurs, so a non-blocking call returns `NoEvent`. A blocking

@@ -105,6 +105,7 @@ impl Library {
             // Log out only if the slot still has no sessions, because another thread may have opened one in the
             // meantime.
             slot.log_out_if(|_, counts| counts.all == 0);
+            self.save_descriptors(slot);
         }
         Ok(())
     }

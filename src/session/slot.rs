@@ -66,6 +66,15 @@ impl LocalSlot {
         should_end
     }
 
+    /// The next use opens the file again.
+    pub(crate) fn close_file_if_idle(&self) {
+        // No session opens while this lock is held.
+        let _login = self.login.write();
+        if self.counts.read().all == 0 {
+            self.token.close();
+        }
+    }
+
     /// Logs out and wipes one service client's state, so that this slot can be reused for the next client. The token
     /// file stays open for other clients.
     pub(crate) fn reset_for_next_application(&self) {

@@ -34,7 +34,9 @@ pub enum SealProvider {
 impl SealProvider {
     pub fn of(config: &SealConfig) -> SealProvider {
         match config {
-            SealConfig::KeyFile(_) | SealConfig::Credential { .. } => SealProvider::Key,
+            SealConfig::KeyFile(_) | SealConfig::DropInKeyFile(_) | SealConfig::Credential { .. } => {
+                SealProvider::Key
+            }
             SealConfig::Passphrase(_) => SealProvider::Passphrase,
         }
     }
@@ -70,7 +72,7 @@ impl SealProvider {
 /// Describes the source of the configured seal key, for messages.
 pub(crate) fn describe_source(config: &SealConfig) -> String {
     match config {
-        SealConfig::KeyFile(path) => format!("key file {}", path.display()),
+        SealConfig::KeyFile(path) | SealConfig::DropInKeyFile(path) => format!("key file {}", path.display()),
         SealConfig::Credential { name, .. } => format!("credential {name}"),
         SealConfig::Passphrase(PassphraseSource::File(path)) => format!("passphrase in {}", path.display()),
         SealConfig::Passphrase(PassphraseSource::Environment) => {
@@ -84,6 +86,7 @@ pub(crate) fn describe_source(config: &SealConfig) -> String {
 pub(crate) fn load_key_material(config: &SealConfig) -> Result<Secret> {
     match config {
         SealConfig::KeyFile(path) => read_key_file(path, forbidden_mode_bits),
+        SealConfig::DropInKeyFile(path) => read_key_file(path, |_| 0),
         // Allow group permission bits on a systemd credential. systemd grants the service's user access through an ACL,
         // which shows up in those bits.
         SealConfig::Credential { name, directory } => {
@@ -116,7 +119,7 @@ pub fn check_key_material(config: &SealConfig) -> Result<()> {
 
 /// Like `load_key_material`, but creates the key file if it is missing.
 pub(crate) fn load_or_create_material(config: &SealConfig) -> Result<Secret> {
-    if let SealConfig::KeyFile(path) = config
+    if let SealConfig::KeyFile(path) | SealConfig::DropInKeyFile(path) = config
         && !path.exists()
     {
         create_key_file(path)?;
@@ -241,7 +244,7 @@ impl StagedSealKey {
     /// Returns `ActionProhibited` for an environment variable or a credential, which this code cannot write.
     pub(crate) fn stage(config: &SealConfig, new_passphrase: Option<Secret>) -> Result<StagedSealKey> {
         let (path, material, text) = match (config, new_passphrase) {
-            (SealConfig::KeyFile(path), None) => {
+            (SealConfig::KeyFile(path) | SealConfig::DropInKeyFile(path), None) => {
                 let key = Secret::random(32)?;
                 let text = format_key_file(&key);
                 (path, key, text)

@@ -255,6 +255,20 @@ fn look_up_verdict(who: Principal, operation: Operation, target: PolicyTarget) -
     VERDICTS[operation as usize][target as usize][who as usize]
 }
 
+/// Like [`look_up_verdict`], with a reason where other tokens would allow the call.
+fn check_verdict(who: Principal, operation: Operation, target: PolicyTarget) -> RuleResult {
+    look_up_verdict(who, operation, target).map_err(|error| match (who, target) {
+        _ if !operation.is_write() => error,
+        (Principal::Anonymous, TokenPublic) => {
+            error.because("writing a token object needs a login, even if it is public")
+        }
+        (Principal::OtherUser, TokenPublic) => {
+            error.because("only its owner or an officer can change a public object")
+        }
+        _ => error,
+    })
+}
+
 /// Returns the caller's role, regardless of any object.
 fn principal_for_login(login: Option<&Arc<Login>>) -> Principal {
     principal_for_role(login.filter(|login| !login.has_ended()).map(|login| login.role))
@@ -299,7 +313,7 @@ fn check_session_writable(access: Access<'_>, operation: Operation, target: Poli
 /// Checks that the caller may create this object. Fails with `UserNotLoggedIn` or `SessionReadOnly`.
 pub fn may_create(access: Access<'_>, object: &Object) -> Result<()> {
     let target = PolicyTarget::of(object.is_token(), object.is_private());
-    look_up_verdict(principal_for_login(access.login), Make, target)?;
+    check_verdict(principal_for_login(access.login), Make, target)?;
     check_session_writable(access, Make, target)
 }
 
@@ -314,7 +328,7 @@ pub(crate) fn check_object_permission(
     let who =
         found.map_or_else(|| principal_for_login(access.login), |found| role_for_object(access.login, found));
     let target = PolicyTarget::of(key.is_token(), key.is_private());
-    look_up_verdict(who, operation, target)?;
+    check_verdict(who, operation, target)?;
     check_session_writable(access, operation, target)
 }
 
@@ -331,7 +345,7 @@ pub(crate) fn may_access_record(
         (who, _) => who,
     };
     let target = PolicyTarget::of(true, private);
-    look_up_verdict(who, operation, target)?;
+    check_verdict(who, operation, target)?;
     check_session_writable(access, operation, target)
 }
 

@@ -38,7 +38,9 @@ fn build_seal_audit_entry(event: Event, number: u32, provider: SealProvider) -> 
 fn describe_source(seal: &SealConfig) -> String {
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     match seal {
-        SealConfig::KeyFile(path) => format!("the key file {}", absolute(path).display()),
+        SealConfig::KeyFile(path) | SealConfig::DropInKeyFile(path) => {
+            format!("the key file {}", absolute(path).display())
+        }
         SealConfig::Credential { name, .. } => format!("the credential {name}"),
         SealConfig::Passphrase(PassphraseSource::File(path)) => {
             format!("the passphrase in {}", absolute(path).display())

@@ -192,7 +192,7 @@ fn build_unusable_token_error(token: &Token, error: Error) -> Failure {
 
 fn advise_on_unusable_seal(token: &Token) -> Hint {
     match &token.config().seal {
-        SealConfig::KeyFile(file) => hint!(
+        SealConfig::KeyFile(file) | SealConfig::DropInKeyFile(file) => hint!(
             "correct the cause above. If the seal key is damaged and no other slot uses it, move it aside: `mv -n {file} \
              {file}.damaged`. Then `strongroom backup restore FILE` makes a new one.",
             file = quoted(file)

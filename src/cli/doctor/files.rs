@@ -223,6 +223,7 @@ fn check_seal_key(check: String, slot: &SlotConfig) -> Finding {
         SealConfig::KeyFile(path) | SealConfig::Passphrase(PassphraseSource::File(path)) => {
             (path, forbidden_mode_bits)
         }
+        SealConfig::DropInKeyFile(path) => (path, |_| 0),
         SealConfig::Credential { name, directory: Some(folder) } => (&folder.join(name), |_| 0o007),
         SealConfig::Credential { name, directory: None } => {
             let found = format!("credential {name}: CREDENTIALS_DIRECTORY is not set");

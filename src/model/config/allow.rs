@@ -112,7 +112,9 @@ impl AllowSwitch {
             AllowSwitch::TlsVectors => "derive the keys without IVs",
             AllowSwitch::TripleDes => "use AES",
         };
-        format!("{safe_way}; if that is impossible, set `{} = true` in [slot.allow]", self.name())
+        let (prefix, place) =
+            if super::is_drop_in() { ("strongroom.allow.", "softhsm2.conf") } else { ("", "[slot.allow]") };
+        format!("{safe_way}; if that is impossible, set `{prefix}{} = true` in {place}", self.name())
     }
 
     /// Whether the switch allows something that FIPS 140-3 does not approve. Such a switch contradicts

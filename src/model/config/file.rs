@@ -297,6 +297,7 @@ impl RawSlotConfig {
             max_failures: validate_range_or_default("max_failures", self.max_failures, 5, 1, 1000)?,
             cluster,
             defaults: self.defaults,
+            drop_in: None,
             // `approved_only` implies `token_ivs`: FIPS 140-3 requires the token to generate AES-GCM IVs, so C_Encrypt
             // would otherwise always fail.
             token_ivs: self.token_ivs || self.approved_only,

@@ -39,10 +39,14 @@ pub fn distrust_environment() {
 /// Returns the value of an environment variable. Returns `None` if it is unset or empty, or after
 /// `distrust_environment` was called.
 pub fn variable(name: &str) -> Option<OsString> {
+    variable_even_if_empty(name).filter(|value| !value.is_empty())
+}
+
+pub fn variable_even_if_empty(name: &str) -> Option<OsString> {
     if IS_ENVIRONMENT_IGNORED.load(Ordering::Relaxed) {
         return None;
     }
-    std::env::var_os(name).filter(|value| !value.is_empty())
+    std::env::var_os(name)
 }
 
 /// Returns an XDG base directory: the value of the variable, or else a directory under `HOME`.

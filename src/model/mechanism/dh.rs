@@ -20,6 +20,11 @@ const KEY_SIZE_RANGE: (u64, u64) = (2048, 8192);
 /// supported.
 pub(crate) fn group(object: &Object) -> Result<Group> {
     Group::new(strip_leading_zeros(object.bytes(CKA_PRIME)), strip_leading_zeros(object.bytes(CKA_BASE)))
+        .map_err(|error| {
+            error.because(
+                "CKA_PRIME and CKA_BASE must be a group of RFC 7919 or RFC 3526, of at least 2048 bits",
+            )
+        })
 }
 
 fn build_public_key_info_attribute(group: &Group, public: &[u8]) -> (u64, Value) {
@@ -59,7 +64,15 @@ fn choose_private_key_bits(group: &Group, private: &Object) -> Result<usize> {
     let Some(requested) = private.number(CKA_VALUE_BITS) else { return Ok(PRIVATE_BITS) };
     let size = 8 * group.length() as u64;
     let allowed = 2 * strength::modulus_strength(size)..=size - 2;
-    if allowed.contains(&requested) { Ok(requested as usize) } else { Err(Error::KeySizeRange) }
+    if allowed.contains(&requested) {
+        Ok(requested as usize)
+    } else {
+        Err(Error::KeySizeRange.because(format_args!(
+            "CKA_VALUE_BITS must be from {} to {}",
+            allowed.start(),
+            allowed.end()
+        )))
+    }
 }
 
 fn generate_pair(_: Params, public: &Object, private: &Object) -> Result<(KeyMaterial, KeyMaterial)> {

@@ -23,14 +23,41 @@ pub fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let Some(key_type) = object.key_type() else {
         return check_certificate_hash(object).map(|()| Vec::new());
     };
-    let material = validate_key_material(object, key_type)?;
+    let material = validate_key_material(object, key_type).map_err(|error| match error {
+        Error::CurveNotSupported | Error::DomainParamsInvalid => error,
+        _ => error.because(describe_valid_material(object, key_type)),
+    })?;
     let supplied = object.bytes(CKA_PUBLIC_KEY_INFO);
     let own = material.iter().find(|(kind, _)| *kind == CKA_PUBLIC_KEY_INFO).and_then(|(_, own)| own.bytes());
     match own {
         Some(own) if !supplied.is_empty() && !public_key_info_matches(supplied, own) => {
-            Err(Error::AttributeValueInvalid)
+            Err(Error::AttributeValueInvalid.because("CKA_PUBLIC_KEY_INFO is not that of this key"))
         }
         _ => Ok(material),
+    }
+}
+
+/// Names the limits of an imported key. Other tokens store any bytes, and fail only when the key is used.
+fn describe_valid_material(object: &Object, key_type: u64) -> String {
+    let (min, max) = super::rsa::ACCEPTED_KEY_SIZE_RANGE;
+    let bits = bit_length(object.bytes(CKA_MODULUS));
+    let length = object.bytes(CKA_VALUE).len();
+    match (object.class(), key_type) {
+        (CKO_SECRET_KEY, _) => match valid_key_lengths(key_type) {
+            [] => format!("CKA_VALUE has {length} bytes, but a secret has 1 to {MAX_SECRET_LENGTH}"),
+            lengths if lengths.contains(&length) => "the parts of CKA_VALUE must differ".into(),
+            lengths => format!("CKA_VALUE has {length} bytes, but a key of this type has one of {lengths:?}"),
+        },
+        (_, CKK_RSA) if !(min..=max).contains(&bits) => {
+            format!("CKA_MODULUS has {bits} bits, but an RSA key has {min} to {max}")
+        }
+        (_, CKK_RSA) => {
+            "the numbers of an RSA key must agree, and CKA_PUBLIC_EXPONENT must be odd and small".into()
+        }
+        (_, CKK_EC | CKK_EC_EDWARDS | CKK_EC_MONTGOMERY) => {
+            "CKA_EC_POINT or CKA_VALUE is not a key on the curve in CKA_EC_PARAMS".into()
+        }
+        _ => "CKA_VALUE is not a valid key with these parameters".into(),
     }
 }
 
@@ -337,7 +364,10 @@ pub(super) fn unknown_curve_error(params: &[u8]) -> Error {
         reader.take(*tag).is_some() && reader.is_empty()
     });
     if named {
-        Error::CurveNotSupported
+        Error::CurveNotSupported.because(format_args!(
+            "CKA_EC_PARAMS {:.64} names a curve that this key type does not have; none has binary curves, or fewer than 224 bits",
+            strongroom_base::format::hex(params)
+        ))
     } else {
         Error::DomainParamsInvalid
             .because("CKA_EC_PARAMS has to name its curve; explicit parameters are not supported")

@@ -17,7 +17,7 @@ const KEY_TYPES: &[u64] = &[CKK_RSA];
 const GENERATED_KEY_SIZE_RANGE: (u64, u64) = (2048, 8192);
 /// Sizes of generated keys must be multiples of this many bits, as AWS-LC requires.
 const KEY_SIZE_STEP: u64 = 128;
-const ACCEPTED_KEY_SIZE_RANGE: (u64, u64) = (1024, 8192);
+pub(super) const ACCEPTED_KEY_SIZE_RANGE: (u64, u64) = (1024, 8192);
 
 type RsaKeyGeneratorFn = fn(usize, &[u8]) -> Result<RsaParts>;
 
@@ -26,14 +26,18 @@ fn generate_pair(public: &Object, generator: RsaKeyGeneratorFn) -> Result<(KeyMa
     if !(GENERATED_KEY_SIZE_RANGE.0..=GENERATED_KEY_SIZE_RANGE.1).contains(&bits)
         || !bits.is_multiple_of(KEY_SIZE_STEP)
     {
-        return Err(Error::KeySizeRange);
+        let (min, max) = GENERATED_KEY_SIZE_RANGE;
+        return Err(Error::KeySizeRange.because(format_args!(
+            "a new RSA key has {min} to {max} bits, in multiples of {KEY_SIZE_STEP}, not {bits}"
+        )));
     }
     let supplied_exponent = public.bytes(CKA_PUBLIC_EXPONENT);
     let exponent =
         if supplied_exponent.is_empty() { &[1, 0, 1] } else { strip_leading_zeros(supplied_exponent) };
     let odd = exponent.last().is_some_and(|b| b & 1 == 1) && exponent != [1];
     if !odd || exponent.len() > 4 {
-        return Err(Error::TemplateInconsistent);
+        return Err(Error::TemplateInconsistent
+            .because("CKA_PUBLIC_EXPONENT must be odd, above 1, and have at most 32 bits"));
     }
     let parts = generator(bits as usize, exponent)?;
     Ok((build_rsa_public_attributes(&parts.public), build_rsa_private_attributes(parts)))

@@ -157,12 +157,13 @@ fn make_imported_derivation_key_readable(object: &mut Object) {
 }
 
 /// Sets a default CKA_ID on a public or private token key: the SHA-1 hash of the public key, as in certificates. Many
-/// programs use only CKA_ID to find the key that belongs to a certificate.
+/// programs use only CKA_ID to find the key that belongs to a certificate. Those for SoftHSM2 expect it to stay empty.
 fn set_default_key_id(object: &mut Object) {
     let is_asymmetric_token_key =
         matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY) && object.is_token();
     if is_asymmetric_token_key
         && object.bytes(CKA_ID).is_empty()
+        && !crate::config::is_drop_in()
         && let Some(bits) = pkcs8::public_bits(object.bytes(CKA_PUBLIC_KEY_INFO))
     {
         object.set(CKA_ID, Value::Bytes(Hash::Sha1.digest(bits)));
@@ -208,7 +209,7 @@ impl ObjectBuilder {
         }
         let rows = AttributeRules::new(class, key_type).map_err(|error| match error {
             Error::TemplateIncomplete => error.because("the template lacks CKA_KEY_TYPE"),
-            other => other.because("unsupported object type: check CKA_CLASS and CKA_KEY_TYPE"),
+            other => other.because(rules::describe_unsupported_type(class, key_type)),
         })?;
         let mut object = Object::with_capacity(INITIAL_ATTRIBUTE_CAPACITY);
         object.set(CKA_CLASS, Value::Ulong(class));

@@ -47,9 +47,9 @@ enum PasswordVerdict {
 
 impl Token {
     /// Splits a PIN of the form `user:password`. If the prefix is not the name of an existing user, the whole PIN is
-    /// the password.
+    /// the password. It always is in the drop-in, whose PINs were chosen for SoftHSM2.
     pub(crate) fn split_pin<'a>(&self, store: &Store, pin: &'a [u8]) -> Result<(Option<User>, &'a [u8])> {
-        let colon = pin.iter().position(|byte| *byte == b':');
+        let colon = pin.iter().position(|byte| *byte == b':').filter(|_| self.config.drop_in.is_none());
         let Some((name, password)) = colon.map(|at| (&pin[..at], &pin[at + 1..])) else {
             return Ok((None, pin));
         };

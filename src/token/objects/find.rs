@@ -30,6 +30,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::time::unix_seconds;
+use strongroom_model::config::Defaults;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_MADE_AT};
 use strongroom_model::object::{Object, Template, Value, rules, search, version};
@@ -93,12 +94,16 @@ impl Token {
             false => sort_matches(self.find_records(access, &template, &sharing_attributes)?)?,
         };
         let (mut session_handles, mut built_in, mut conditional) = (Vec::new(), Vec::new(), None);
+        // Programs for SoftHSM2 expect a new token to be empty, and to be able to destroy all that they find.
+        let hides_built_in = self.config.defaults == Some(Defaults::SoftHsm2)
+            && template.iter().all(|(kind, _)| *kind != CKA_CLASS);
         let shared = self.shared_cache(access.login);
         let (mut index, mut copies) = (self.index.write(), Vec::new());
         for (session, handle, key) in index.session_objects() {
             let object = key.object();
             if !policy::may_see(access.login, object.is_token(), object.is_private())
                 || !sharing_attributes.is_empty()
+                || hides_built_in && session == BUILT_IN_OBJECTS_SESSION
             {
                 continue;
             }

@@ -189,13 +189,22 @@ impl Token {
     pub fn check_key_use(&self, key: &Key, key_use: &KeyUse<'_>) -> Result<()> {
         let (allowed, mechanism) = (self.relaxed_rules(), key_use.mechanism);
         mechanism.check_enabled(allowed, key_use.mechanism_flag())?;
+        if self.config.disables_mechanism(mechanism.id) {
+            return Err(
+                Error::MechanismInvalid.because("slots.mechanisms in softhsm2.conf excludes the mechanism")
+            );
+        }
         attacks::check_key_permits_use(key, mechanism, key_use.usage)
             .map_err(|error| add_error_reason(error, key, key_use))?;
         if key_use.usage != 0 {
             check_validity_dates(key, key_use.usage)?;
             let (min, max) = mechanism.sizes;
             if (min, max) != (0, 0) && !(min..=max).contains(&key.size()) {
-                return Err(Error::KeySizeRange);
+                return Err(Error::KeySizeRange.because(format_args!(
+                    "{} takes key sizes from {min} to {max}, not {}",
+                    mechanism.name,
+                    key.size()
+                )));
             }
         }
         if allowed.is_approved_only() {
@@ -253,7 +262,8 @@ impl Token {
         let key = self.key(access, handle)?;
         let readable = || self.attributes(access, handle, &[CKA_VALUE]);
         if key.class() != CKO_SECRET_KEY || key.is_closed() || !matches!(readable()?[..], [Ok(_)]) {
-            return Err(Error::KeyIndigestible);
+            return Err(Error::KeyIndigestible
+                .because("only a secret key that is extractable and not sensitive can be hashed"));
         }
         check_validity_dates(&key, 0)?;
         Ok(UsableKey { key, token: self, access, audit_names: ("digest", "C_DigestKey"), opening: None })

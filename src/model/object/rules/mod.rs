@@ -194,6 +194,23 @@ pub(crate) fn valid_attributes(class: u64, key_type: Option<u64>) -> impl Iterat
     AttributeRules::new(class, key_type).into_iter().flat_map(|rules| rules.iter()).map(|rule| rule.kind)
 }
 
+/// Returns whether the token can store objects of this class and key type.
+pub fn is_supported_type(class: u64, key_type: Option<u64>) -> bool {
+    AttributeRules::new(class, key_type).is_ok()
+}
+
+pub fn describe_unsupported_type(class: u64, key_type: Option<u64>) -> String {
+    let what = match (class, key_type) {
+        (CKO_DOMAIN_PARAMETERS, _) => "domain parameters",
+        (_, Some(CKK_DSA)) => "DSA keys",
+        (_, Some(CKK_DES | CKK_DES2)) => "single DES and two-key triple DES keys",
+        (_, Some(CKK_MD5_HMAC)) => "HMAC-MD5 keys",
+        (_, Some(CKK_GOSTR3410 | CKK_GOSTR3411 | CKK_GOST28147)) => "GOST keys",
+        _ => return "unsupported object type: check CKA_CLASS and CKA_KEY_TYPE".into(),
+    };
+    format!("unsupported object type: {what} are not supported")
+}
+
 /// Reads one attribute with the semantics of C_GetAttributeValue. An attribute that was never set reads as its default,
 /// or as empty. Fails with `AttributeSensitive` for protected key material, and with `AttributeTypeInvalid` if the
 /// object's class has no such attribute.

@@ -1,0 +1,12 @@
+//! Everything that is SoftHSM2's: its configuration, its directory of tokens, its slots, its tool and its files.
+//!
+//! The drop-in is the ordinary library with a [`mark`]. Its tokens are ordinary tokens, and no key rule depends on this
+//! crate. Nothing here writes SoftHSM2's format.
+
+pub mod configuration;
+pub mod conversion;
+pub mod directory;
+pub mod mark;
+pub mod reader;
+pub mod slots;
+pub mod tool;
