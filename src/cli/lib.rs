@@ -53,6 +53,8 @@ mod login;
 mod mechanism;
 #[cfg(unix)]
 mod metrics_options;
+#[cfg(unix)]
+mod module;
 mod output;
 mod parameters;
 #[cfg(unix)]

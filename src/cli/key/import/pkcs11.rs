@@ -1,15 +1,13 @@
 //! `key import pkcs11`: copies keys and certificates from another token, through that token's PKCS#11 library. A secret
 //! key is read directly if its value is readable. All other keys are exported wrapped under a temporary key.
 
-mod module;
-
 use super::import_each;
 use crate::context::Context;
 use crate::identity::{prompt_password, secret_from_env};
 use crate::key::import::options::ImportOptions;
+use crate::module::{Module, ModuleError, ModuleSession};
 use crate::output::{CommandResult, Failure, failure, quoted};
 use cryptoki_sys::*;
-use module::{Module, ModuleError, SourceSession};
 use std::path::{Path, PathBuf};
 use strongroom_base::format::hex;
 use strongroom_base::hint::hint;
@@ -88,7 +86,7 @@ fn token(module: &Module, label: Option<&str>) -> Result<(CK_SLOT_ID, String), F
 fn log_in<'a>(
     module: &'a Module,
     (slot, label): &(CK_SLOT_ID, String),
-) -> Result<SourceSession<'a>, Failure> {
+) -> Result<ModuleSession<'a>, Failure> {
     let pin = secret_from_env(SOURCE_PIN_VARIABLE)
         .map_or_else(|| prompt_password(&format!("PIN of the token {label}"), SOURCE_PIN_VARIABLE), Ok)?;
     module.log_in(*slot, &pin).map_err(|module_error| match module_error.code {
@@ -107,7 +105,7 @@ fn log_in<'a>(
 
 /// Lists the source token's keys and certificates, each with a display name. Keys come first, so that the import can
 /// match certificates to them.
-fn list_source_objects(session: &SourceSession<'_>) -> Result<Vec<(String, SourceObject)>, Failure> {
+fn list_source_objects(session: &ModuleSession<'_>) -> Result<Vec<(String, SourceObject)>, Failure> {
     let mut originals = Vec::new();
     for (class, _) in IMPORTABLE_CLASSES {
         for handle in session.find(class)? {
@@ -126,7 +124,7 @@ fn list_source_objects(session: &SourceSession<'_>) -> Result<Vec<(String, Sourc
 }
 
 /// Names the data objects, and the public keys that do not come along with a private key.
-fn note_other_objects(session: &SourceSession<'_>, imported: &[(String, SourceObject)]) {
+fn note_other_objects(session: &ModuleSession<'_>, imported: &[(String, SourceObject)]) {
     for (class, noun) in [(CKO_PUBLIC_KEY, "public key"), (CKO_DATA, "data object")] {
         for handle in session.find(class).unwrap_or_default() {
             let bytes = |kind| session.attribute(handle, kind).ok().flatten().unwrap_or_default();
@@ -154,7 +152,7 @@ impl SourceObject {
 
     /// Builds the error for a key that the source token will not export. If the key was imported into that token, the
     /// error advises importing the key's original file instead.
-    fn build_not_extractable_error(&self, session: &SourceSession<'_>, reason: &str) -> ImportError {
+    fn build_not_extractable_error(&self, session: &ModuleSession<'_>, reason: &str) -> ImportError {
         let value = |kind| session.attribute(self.handle, kind).ok().flatten();
         if value(CKA_LOCAL).is_none_or(|local| local[..] != [CK_FALSE]) {
             return ImportError::NotExtractable(
@@ -181,7 +179,7 @@ impl SourceObject {
 
     /// Returns a public attribute that identifies this private key: its RSA modulus, or the EC point of the public key
     /// with the same `CKA_ID`, if there is exactly one.
-    fn find_identifying_attribute(&self, session: &SourceSession<'_>) -> Option<(CK_ATTRIBUTE_TYPE, Value)> {
+    fn find_identifying_attribute(&self, session: &ModuleSession<'_>) -> Option<(CK_ATTRIBUTE_TYPE, Value)> {
         let value = |object, kind| session.attribute(object, kind).ok().flatten().map(|value| value.to_vec());
         if let Some(modulus) = value(self.handle, CKA_MODULUS).filter(|modulus| !modulus.is_empty()) {
             return Some((CKA_MODULUS, Value::Bytes(modulus)));
@@ -196,7 +194,7 @@ impl SourceObject {
 
     /// Checks whether Strongroom's token already has this non-extractable private key, imported from its original file.
     /// If so, returns an "already present" result; otherwise `None`.
-    fn find_existing_import(&self, session: &SourceSession<'_>, own: &OwnSession) -> Option<ImportResult> {
+    fn find_existing_import(&self, session: &ModuleSession<'_>, own: &OwnSession) -> Option<ImportResult> {
         if self.class != CKO_PRIVATE_KEY {
             return None;
         }
@@ -208,7 +206,7 @@ impl SourceObject {
 
     /// Exports a key whose value cannot be read. The source token wraps the key under a temporary AES key, and this
     /// process unwraps it.
-    fn export_by_wrapping(&self, session: &SourceSession<'_>) -> Result<Secret, ImportError> {
+    fn export_by_wrapping(&self, session: &ModuleSession<'_>) -> Result<Secret, ImportError> {
         let extractable = session.attribute(self.handle, CKA_EXTRACTABLE)?;
         if extractable.is_some_and(|value| value[..] == [CK_FALSE]) {
             return Err(self.build_not_extractable_error(
@@ -230,7 +228,7 @@ impl SourceObject {
         })?)
     }
 
-    fn kind(&self, session: &SourceSession<'_>) -> Result<KeyFileContent, ImportError> {
+    fn kind(&self, session: &ModuleSession<'_>) -> Result<KeyFileContent, ImportError> {
         let value = |kind| session.attribute(self.handle, kind);
         Ok(match self.class {
             CKO_CERTIFICATE => KeyFileContent::Certificate(value(CKA_VALUE)?.unwrap_or_default().to_vec()),

@@ -109,11 +109,11 @@ impl Module {
     }
 
     /// Opens a read-only session and logs in the user.
-    pub(crate) fn log_in(&self, slot: CK_SLOT_ID, pin: &Secret) -> ModuleResult<SourceSession<'_>> {
+    pub(crate) fn log_in(&self, slot: CK_SLOT_ID, pin: &Secret) -> ModuleResult<ModuleSession<'_>> {
         let mut handle = 0;
         call!(self, C_OpenSession(slot, CKF_SERIAL_SESSION, null_mut(), None, &mut handle))?;
         call!(self, C_Login(handle, CKU_USER, pin.as_ptr().cast_mut(), pin.len() as CK_ULONG))?;
-        Ok(SourceSession { module: self, slot, handle })
+        Ok(ModuleSession { module: self, slot, handle })
     }
 }
 
@@ -123,13 +123,13 @@ impl Drop for Module {
     }
 }
 
-pub(crate) struct SourceSession<'a> {
+pub(crate) struct ModuleSession<'a> {
     module: &'a Module,
     slot: CK_SLOT_ID,
     handle: CK_SESSION_HANDLE,
 }
 
-impl SourceSession<'_> {
+impl ModuleSession<'_> {
     /// Returns the handles of the source token's persistent objects of this class.
     pub(crate) fn find(&self, class: CK_OBJECT_CLASS) -> ModuleResult<Vec<CK_OBJECT_HANDLE>> {
         let mut template = [attribute(CKA_CLASS, &class), attribute(CKA_TOKEN, &CK_TRUE)];
