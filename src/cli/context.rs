@@ -42,6 +42,13 @@ pub(crate) struct Options {
     /// The configuration file (default: as the library finds it).
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
+    /// Use a token of the drop-in for SoftHSM2: its label, serial number or directory.
+    #[cfg_attr(
+        unix,
+        arg(long, global = true, value_name = "TOKEN", conflicts_with = "config", hide_short_help = true)
+    )]
+    #[cfg_attr(windows, arg(skip))]
+    pub(crate) softhsm2_token: Option<PathBuf>,
     /// The slot's number [default: 0].
     #[arg(long, global = true, value_name = "NUMBER")]
     pub(crate) slot: Option<u64>,
@@ -129,6 +136,10 @@ impl Context {
     }
 
     pub(crate) fn config(&mut self) -> Result<&Config, Failure> {
+        #[cfg(unix)]
+        if let (None, Some(token)) = (&self.config, &self.options.softhsm2_token) {
+            self.set_config(crate::softhsm2::configure_token(token)?);
+        }
         if self.config.is_none() {
             let config = match &self.options.config {
                 Some(path) => Config::read(path),

@@ -192,6 +192,12 @@ fn build_table_rows(finding: &Finding) -> Vec<TableRow> {
 
 pub(crate) fn check_configuration(context: &Context, usable: bool) -> Finding {
     let path = context.options.config.clone().or_else(Config::default_path);
+    #[cfg(unix)]
+    let path = if context.options.softhsm2_token.is_some() {
+        strongroom_softhsm2::configuration::find()
+    } else {
+        path
+    };
     let found = match &path {
         Some(path) => path.display().to_string(),
         None => "no file: built-in defaults".into(),

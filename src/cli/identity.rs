@@ -8,7 +8,7 @@
 //! | a new one that an officer assigns | `--password-file`, `--password-fd` | `STRONGROOM_PASSWORD` |
 //! | the user's own new one | `--new-password-file` | `STRONGROOM_NEW_PASSWORD` |
 //! | for the destination token of `replicate` | `--to-password-file` | `STRONGROOM_DESTINATION_PIN` |
-//! | for the source token of `key import pkcs11` | | `STRONGROOM_FROM_PIN` |
+//! | for the source token of an import or a conversion | | `STRONGROOM_FROM_PIN`, `STRONGROOM_FROM_SO_PIN` |
 //! | of a key file | `--key-password-file`, `--key-password-fd` | `STRONGROOM_KEY_PASSWORD` |
 //! | the passphrase of an approver's key | `--approver-passphrase-file` | `STRONGROOM_APPROVER_PASSPHRASE` |
 //! | its new one | `--new-passphrase-file` | `STRONGROOM_APPROVER_NEW_PASSPHRASE` |
@@ -109,6 +109,21 @@ pub(crate) struct TerminalLogin {
 /// that an auditor may.
 fn has_needed_role(role: Role, needed: Option<Role>) -> bool {
     needed.is_none_or(|needed| needed == role || (needed, role) == (Role::Auditor, Role::Officer))
+}
+
+#[cfg(unix)]
+pub(crate) const SOURCE_PIN_VARIABLE: &str = "STRONGROOM_FROM_PIN";
+
+/// Reads a PIN of the token that keys are taken from.
+#[cfg(unix)]
+pub(crate) fn read_source_pin(role: Role, token: &str) -> Result<Secret, Failure> {
+    let (name, variable) = if role == Role::Officer {
+        ("SO PIN", "STRONGROOM_FROM_SO_PIN")
+    } else {
+        ("PIN", SOURCE_PIN_VARIABLE)
+    };
+    let prompt = format!("{name} of the token {}", strongroom_base::text::printable(token));
+    secret_from_env(variable).map_or_else(|| prompt_password(&prompt, variable), Ok)
 }
 
 pub(crate) fn secret_from_env(name: &str) -> Option<Secret> {

@@ -240,7 +240,13 @@ const IGNORED_OPTION_RULES: &[IgnoredOptionRule] = &[
         reason: "with --secret the file is taken as the key itself, and is not decrypted",
     },
     IgnoredOptionRule {
-        commands: &["key import secret", "key import wrapped", "key import pkcs11"],
+        commands: &["key import softhsm2"],
+        options: &["--beside"],
+        applies: |_| true,
+        reason: "this command never replaces a certificate",
+    },
+    IgnoredOptionRule {
+        commands: &["key import secret", "key import wrapped", "key import pkcs11", "key import softhsm2"],
         options: KEY_PASSWORD_OPTIONS,
         applies: |_| true,
         reason: "this command reads no password-protected file",

@@ -10,11 +10,15 @@ use std::fs::Permissions;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use strongroom_files::output::PendingFile;
+use strongroom_base::notices::queue_notice;
+use strongroom_files::output::{PendingFile, is_same_file};
 use strongroom_files::system::real_path;
 use strongroom_model::config::base_directory;
+use strongroom_softhsm2::{mark, tool};
 
 pub(crate) const MODULE_FILE_NAME: &str = "libstrongroom.so";
+/// The path of the drop-in for SoftHSM2 below a prefix.
+pub(crate) const DROP_IN_LIBRARY: &str = "lib/softhsm/libsofthsm2.so";
 
 /// Install the PKCS#11 library where programs find it. Needed after `cargo install`.
 ///
@@ -25,6 +29,9 @@ pub(crate) struct InstallLibrary {
     /// Install below this directory. Default: /usr/local for root, ~/.local for others.
     #[arg(long, value_name = "FOLDER")]
     prefix: Option<PathBuf>,
+    /// Install the drop-in for SoftHSM2 instead: lib/softhsm/libsofthsm2.so and bin/softhsm2-util.
+    #[arg(long)]
+    softhsm2: bool,
 }
 
 impl Run for InstallLibrary {
@@ -35,6 +42,9 @@ impl Run for InstallLibrary {
         };
         let prefix =
             std::path::absolute(self.prefix.as_ref().unwrap_or(&default_prefix)).unwrap_or(default_prefix);
+        if self.softhsm2 {
+            return self.install_drop_in(&prefix);
+        }
         let path = prefix.join("lib/pkcs11").join(MODULE_FILE_NAME);
         match BUILD_INFO.get().and_then(|build| build.library) {
             Some(library) => write(&path, library).and_then(|()| register_with_p11_kit(&prefix, &path))?,
@@ -47,12 +57,48 @@ impl Run for InstallLibrary {
 }
 
 impl InstallLibrary {
+    fn install_drop_in(&self, prefix: &Path) -> CommandResult {
+        let library_path = prefix.join(DROP_IN_LIBRARY);
+        let tool_path = prefix.join("bin").join(tool::NAME);
+        for (path, is_ours) in
+            [(&library_path, mark::is_drop_in as fn(&[u8]) -> bool), (&tool_path, mark::is_our_tool)]
+        {
+            if path.symlink_metadata().is_ok() && !std::fs::read(path).is_ok_and(|bytes| is_ours(&bytes)) {
+                return Err(failure!(
+                    "{} is not Strongroom's drop-in, and was not replaced.",
+                    path.display()
+                )
+                .hint(
+                    "select another directory with --prefix, or install the package strongroom-softhsm2.",
+                ));
+            }
+        }
+        let embedded = BUILD_INFO.get().and_then(|build| build.library);
+        let library =
+            embedded.map_or_else(|| self.read_installed_library(), |library| Ok(library.to_vec()))?;
+        let library = mark::make_drop_in(library).ok_or_else(|| {
+            failure!("The installed {MODULE_FILE_NAME} is from a release without the drop-in.")
+                .hint("upgrade it, or set STRONGROOM to the path of this release's.")
+        })?;
+        let program = std::env::current_exe()
+            .and_then(std::fs::read)
+            .map_err(|error| failure!("This command cannot read its own file: {error}."))?;
+        write(&library_path, &library)?;
+        if !is_same_file(&tool_path, &std::env::current_exe().unwrap_or_default()) {
+            write_with_mode(&tool_path, &program, 0o755)?;
+        }
+        warn_of_real_tool();
+        let [library, tool] = [library_path, tool_path].map(|path| path.display().to_string());
+        let message = format!("The drop-in for SoftHSM2 is installed: {library} and {tool}");
+        Ok(Output::message(message, json!({ "library": library, "tool": tool })))
+    }
+
     fn read_installed_library(&self) -> Result<Vec<u8>, Failure> {
         let source = find_installed_library().ok_or_else(|| {
             failure!("This command does not embed the library, and no {MODULE_FILE_NAME} is installed.")
                 .hint("install a package, or build the command with the Cargo feature `embed-library`.")
         })?;
-        if self.prefix.is_none() {
+        if self.prefix.is_none() && !self.softhsm2 {
             return Err(failure!("The library is installed already: {}", source.display())
                 .hint("to make a copy of it, name a directory with --prefix."));
         }
@@ -60,6 +106,17 @@ impl InstallLibrary {
             failure!("{} cannot be read: {error}.", source.display())
                 .hint("run this command as an account that can read it.")
         })
+    }
+}
+
+fn warn_of_real_tool() {
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let mut tools = std::env::split_paths(&search_path).map(|directory| directory.join(tool::NAME));
+    if let Some(real) = tools.find(|path| std::fs::read(path).is_ok_and(|bytes| !mark::is_our_tool(&bytes))) {
+        queue_notice(format!(
+            "{} is still SoftHSM2's. A script must use the tool and the library of the same product.",
+            real.display()
+        ));
     }
 }
 
@@ -104,12 +161,16 @@ fn register_with_p11_kit(prefix: &Path, library: &Path) -> Result<(), Failure> {
 }
 
 fn write(path: &Path, contents: &[u8]) -> Result<(), Failure> {
+    write_with_mode(path, contents, 0o644)
+}
+
+fn write_with_mode(path: &Path, contents: &[u8], mode: u32) -> Result<(), Failure> {
     let written = || -> std::io::Result<()> {
         std::fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
         let mut file = PendingFile::new(path)?;
         file.write_all(contents)?;
         file.commit()?;
-        std::fs::set_permissions(path, Permissions::from_mode(0o644))
+        std::fs::set_permissions(path, Permissions::from_mode(mode))
     };
     written().map_err(|error| {
         failure!("{}: {error}.", path.display()).hint("select another directory with --prefix.")

@@ -186,7 +186,7 @@ fn run_line(context: &mut Context, base: &Options, words: Option<Vec<String>>) -
 }
 
 fn execute_command(arguments: &Arguments, context: &mut Context, base: &Options) -> CommandResult {
-    if context.options.config != base.config {
+    if context.options.config != base.config || context.options.softhsm2_token != base.softhsm2_token {
         return Err(Failure::usage("The configuration can only be selected when interactive mode starts."));
     }
     let result = context.begin_interactive_command().and_then(|()| arguments.execute(context));
@@ -198,6 +198,7 @@ fn execute_command(arguments: &Arguments, context: &mut Context, base: &Options)
 /// line's options take precedence.
 fn merge_options(base: &Options, mut line: Options) -> Options {
     line.config = line.config.or_else(|| base.config.clone());
+    line.softhsm2_token = line.softhsm2_token.or_else(|| base.softhsm2_token.clone());
     line.slot = line.slot.or(base.slot);
     line.at_member = line.at_member.or_else(|| base.at_member.clone());
     line.json |= base.json;

@@ -69,6 +69,8 @@ mod reset;
 mod seal;
 mod serve;
 mod slot;
+#[cfg(unix)]
+mod softhsm2;
 mod status;
 mod suggestions;
 #[cfg(unix)]
@@ -181,6 +183,8 @@ impl Arguments {
         context.check_member_option()?;
         context.line = Arc::clone(&self.line);
         context.omits_report = false;
+        #[cfg(unix)]
+        softhsm2::check_token_option(context)?;
         let outcome = match &self.request {
             Some(request) => request.record(self, context),
             None => crate::approval::request::run_command(self, context),
@@ -321,6 +325,10 @@ pub fn run(build: BuildInfo) -> ExitCode {
     strongroom_files::system::keep_own_permissions();
     #[cfg(unix)]
     strongroom_store::assume_descriptors_stay_open();
+    #[cfg(unix)]
+    if softhsm2::tool::is_invoked() {
+        return softhsm2::tool::run();
+    }
     output::install_collecting_logger();
     #[cfg(unix)]
     completion::complete_if_requested();

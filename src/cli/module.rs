@@ -1,7 +1,8 @@
-//! Loads a third-party PKCS#11 library and wraps the few calls that `key import pkcs11` needs. Sessions are read-only,
-//! so the source token's persistent objects are not changed. This file needs `unsafe` for those calls.
+//! Loads a PKCS#11 library, and wraps the few calls that `key import pkcs11` needs. None of them changes a token object.
 
 #![allow(unsafe_code)]
+
+mod management;
 
 use crate::explain;
 use crate::output::{Failure, failure};
@@ -11,7 +12,7 @@ use std::ptr::{from_ref, null_mut};
 use strongroom_base::real_path::real_path;
 use strongroom_crypto::Secret;
 
-/// A call to the third-party PKCS#11 library that did not return `CKR_OK`.
+/// A call to the PKCS#11 library that did not return `CKR_OK`.
 pub(crate) struct ModuleError {
     call: &'static str,
     pub(crate) code: CK_RV,
@@ -23,7 +24,7 @@ impl From<ModuleError> for Failure {
             Some(error) => error.name().to_owned(),
             None => format!("{:#x}", module_error.code),
         };
-        failure!("The other token's library returned {name} from {}.", module_error.call)
+        failure!("The PKCS#11 library returned {name} from {}.", module_error.call)
     }
 }
 
@@ -32,7 +33,14 @@ type ModuleResult<T> = Result<T, ModuleError>;
 /// A loaded PKCS#11 library. It is finalized and unloaded when dropped.
 pub(crate) struct Module {
     functions: CK_FUNCTION_LIST,
-    _library: Pkcs11,
+    _library: Option<Pkcs11>,
+}
+
+pub(crate) struct ModuleToken {
+    pub(crate) slot: CK_SLOT_ID,
+    pub(crate) label: String,
+    pub(crate) serial: String,
+    pub(crate) is_initialized: bool,
 }
 
 macro_rules! call {
@@ -46,6 +54,7 @@ macro_rules! call {
         if code == CKR_OK { Ok(()) } else { Err(ModuleError { call: stringify!($name), code }) }
     }};
 }
+use call;
 
 fn attribute<T: ?Sized>(kind: CK_ATTRIBUTE_TYPE, value: &T) -> CK_ATTRIBUTE {
     let (pointer, length) = (from_ref(value).cast_mut().cast(), size_of_val(value) as CK_ULONG);
@@ -76,7 +85,7 @@ impl Module {
         let functions = unsafe { list.as_ref() }.copied();
         let functions =
             functions.ok_or_else(|| failure!("{display_path} is not a PKCS#11 library.").hint(next))?;
-        let module = Module { functions, _library: library };
+        let module = Module { functions, _library: Some(library) };
         call!(module, C_Initialize(null_mut())).map_err(|module_error| {
             Failure::from(module_error).hint(
                 "check that the library can find its configuration (SoftHSM2: SOFTHSM2_CONF), and that you can \
@@ -92,27 +101,52 @@ impl Module {
         Ok(decode_padded_string(&info.manufacturerID))
     }
 
-    /// Returns the slot ID and label of each initialised token.
-    pub(crate) fn tokens(&self) -> ModuleResult<Vec<(CK_SLOT_ID, String)>> {
+    pub(crate) fn slots(&self) -> ModuleResult<Vec<CK_SLOT_ID>> {
         let mut count = 0;
         call!(self, C_GetSlotList(CK_TRUE, null_mut(), &mut count))?;
         let mut slots = vec![0; count as usize];
         call!(self, C_GetSlotList(CK_TRUE, slots.as_mut_ptr(), &mut count))?;
         slots.truncate(count as usize);
-        let token = |slot| {
-            let mut info = CK_TOKEN_INFO::default();
-            // Skip a token whose info cannot be read, so that the library's other tokens can still be imported from.
-            call!(self, C_GetTokenInfo(slot, &mut info)).ok()?;
-            (info.flags & CKF_TOKEN_INITIALIZED != 0).then(|| (slot, decode_padded_string(&info.label)))
-        };
-        Ok(slots.into_iter().filter_map(token).collect())
+        Ok(slots)
+    }
+
+    /// Returns the slots with their tokens. It skips those that cannot be read, so that the others can still be used.
+    pub(crate) fn all_tokens(&self) -> ModuleResult<Vec<ModuleToken>> {
+        Ok(self.slots()?.into_iter().filter_map(|slot| self.token(slot).ok()).collect())
+    }
+
+    pub(crate) fn token(&self, slot: CK_SLOT_ID) -> ModuleResult<ModuleToken> {
+        let mut info = CK_TOKEN_INFO::default();
+        call!(self, C_GetTokenInfo(slot, &mut info))?;
+        Ok(ModuleToken {
+            slot,
+            label: decode_padded_string(&info.label),
+            serial: decode_padded_string(&info.serialNumber),
+            is_initialized: info.flags & CKF_TOKEN_INITIALIZED != 0,
+        })
+    }
+
+    /// Returns the slot ID and label of each initialised token.
+    pub(crate) fn tokens(&self) -> ModuleResult<Vec<(CK_SLOT_ID, String)>> {
+        let tokens = self.all_tokens()?.into_iter().filter(|token| token.is_initialized);
+        Ok(tokens.map(|token| (token.slot, token.label)).collect())
     }
 
     /// Opens a read-only session and logs in the user.
     pub(crate) fn log_in(&self, slot: CK_SLOT_ID, pin: &Secret) -> ModuleResult<ModuleSession<'_>> {
+        self.log_in_as(slot, 0, CKU_USER, pin)
+    }
+
+    pub(crate) fn log_in_as(
+        &self,
+        slot: CK_SLOT_ID,
+        flags: CK_FLAGS,
+        user: CK_USER_TYPE,
+        pin: &Secret,
+    ) -> ModuleResult<ModuleSession<'_>> {
         let mut handle = 0;
-        call!(self, C_OpenSession(slot, CKF_SERIAL_SESSION, null_mut(), None, &mut handle))?;
-        call!(self, C_Login(handle, CKU_USER, pin.as_ptr().cast_mut(), pin.len() as CK_ULONG))?;
+        call!(self, C_OpenSession(slot, CKF_SERIAL_SESSION | flags, null_mut(), None, &mut handle))?;
+        call!(self, C_Login(handle, user, pin.as_ptr().cast_mut(), pin.len() as CK_ULONG))?;
         Ok(ModuleSession { module: self, slot, handle })
     }
 }
@@ -132,7 +166,10 @@ pub(crate) struct ModuleSession<'a> {
 impl ModuleSession<'_> {
     /// Returns the handles of the source token's persistent objects of this class.
     pub(crate) fn find(&self, class: CK_OBJECT_CLASS) -> ModuleResult<Vec<CK_OBJECT_HANDLE>> {
-        let mut template = [attribute(CKA_CLASS, &class), attribute(CKA_TOKEN, &CK_TRUE)];
+        self.search(&mut [attribute(CKA_CLASS, &class), attribute(CKA_TOKEN, &CK_TRUE)])
+    }
+
+    fn search(&self, template: &mut [CK_ATTRIBUTE]) -> ModuleResult<Vec<CK_OBJECT_HANDLE>> {
         let length = template.len() as CK_ULONG;
         call!(self.module, C_FindObjectsInit(self.handle, template.as_mut_ptr(), length))?;
         let (mut found, mut batch, mut count) = (Vec::new(), [0; 64], 1);

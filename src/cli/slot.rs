@@ -34,6 +34,8 @@ pub(crate) enum SlotCommand {
         #[arg(value_name = "GROUP")]
         group: String,
     },
+    #[cfg(unix)]
+    ConvertSofthsm2(crate::softhsm2::convert::ConvertTokens),
 }
 
 #[derive(Serialize)]
@@ -66,6 +68,8 @@ impl Run for SlotCommand {
                 rows.extend(context.config()?.remote.iter().map(build_remote_row));
                 Ok(Output::rows("slots", rows))
             }
+            #[cfg(unix)]
+            SlotCommand::ConvertSofthsm2(convert) => convert.run(context),
             #[cfg(unix)]
             SlotCommand::Rename { label } => local::rename_token(context, label),
             #[cfg(unix)]

@@ -79,7 +79,8 @@ impl UnitCommand {
     /// Starts a command line with the program's path and the options that select the token.
     fn for_token(context: &mut Context) -> Result<Self, Failure> {
         // --json is not copied: it only selects how the unit itself is printed.
-        let Options { config, slot, durability, at_member, json: _, identity: _ } = context.options.clone();
+        let Options { config, softhsm2_token: _, slot, durability, at_member, json: _, identity: _ } =
+            context.options.clone();
         if at_member.is_some() {
             return Err(Failure::usage("--member cannot be used in a unit.").hint("omit --member."));
         }

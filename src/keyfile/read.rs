@@ -358,7 +358,7 @@ fn parse_certificate_chain(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
 /// Tries to read DER as one kind of key or certificate.
 type DerParser = fn(&[u8]) -> Option<KeyFileContent>;
 
-fn parse_der(
+pub fn parse_der(
     path: &Path,
     bytes: &[u8],
     passwords: &mut PasswordSource<'_>,

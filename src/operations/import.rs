@@ -1,6 +1,8 @@
 //! Plans and performs the import of one file. Its items are validated and compared with the token's objects, and the
 //! new objects are then created atomically.
 
+#[cfg(unix)]
+pub mod copies;
 mod existing;
 mod naming;
 mod renewal;
@@ -55,7 +57,7 @@ impl ImportSettings<'_> {
 }
 
 /// CKA_ALLOWED_MECHANISMS of a key that may sign with PSS only.
-fn pss_only_mechanisms() -> Value {
+pub fn pss_only_mechanisms() -> Value {
     let is_pss = |row: &&Mechanism| row.name.ends_with("RSA_PKCS_PSS");
     Value::Mechanisms(mechanism::all().filter(is_pss).map(|row| row.id).collect())
 }
@@ -480,22 +482,23 @@ pub fn preview_import(
     items: &[KeyFileItem],
     fallback_label: &str,
 ) -> Result<ImportResult, ImportError> {
-    use strongroom_model::object::attribute;
     let mut planner = ImportPlanner::new(session, options, fallback_label);
     planner.plan(items)?;
     let imported = planner.build_result()?;
     if !planner.new_objects.is_empty() {
-        // Without these attributes they are session objects, which cannot have approvers.
-        let omitted =
-            [CKA_TOKEN, attribute::CKA_STRONGROOM_APPROVERS, attribute::CKA_STRONGROOM_APPROVALS_NEEDED];
-        planner
-            .new_objects
-            .iter_mut()
-            .for_each(|template| template.retain(|(kind, _)| !omitted.contains(kind)));
-        let objects = session.create(planner.new_objects, []).map_err(map_object_creation_error)?;
-        session.destroy(objects.unwrap_or_default())?;
+        try_as_session_objects(session, planner.new_objects)?;
     }
     Ok(imported)
+}
+
+#[cfg(unix)]
+fn try_as_session_objects(session: &Session, mut templates: Vec<Template>) -> Result<(), ImportError> {
+    use strongroom_model::object::attribute::{CKA_STRONGROOM_APPROVALS_NEEDED, CKA_STRONGROOM_APPROVERS};
+    // Session objects cannot have approvers.
+    let omitted = [CKA_TOKEN, CKA_DESTROYABLE, CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_APPROVALS_NEEDED];
+    templates.iter_mut().for_each(|template| template.retain(|(kind, _)| !omitted.contains(kind)));
+    let objects = session.create(templates, []).map_err(map_object_creation_error)?;
+    Ok(session.destroy(objects.unwrap_or_default())?)
 }
 
 /// Imports all items of a file atomically.

@@ -40,7 +40,7 @@ use strongroom_store::with_one_descriptor_check;
 
 pub use attributes::limit_attribute_buffer;
 pub use general::{C_Finalize, C_Initialize, MANUFACTURER};
-pub use tables::{C_GetFunctionList, C_GetInterface, C_GetInterfaceList, LIST_3_2};
+pub use tables::{C_GetFunctionList, C_GetInterface, C_GetInterfaceList, LIST_2_40, LIST_3_2};
 pub use tokens::enabled_mechanisms;
 
 /// Runs the body of a C function. Catches panics, which must not unwind into C, and converts errors to CK_RV.

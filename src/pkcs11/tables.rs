@@ -72,7 +72,7 @@ macro_rules! list_3_2 {
     };
 }
 
-static LIST_2_40: CK_FUNCTION_LIST = with_2_40!(list_2_40);
+pub static LIST_2_40: CK_FUNCTION_LIST = with_2_40!(list_2_40);
 static LIST_3_0: CK_FUNCTION_LIST_3_0 = with_3_0!(list_3_0);
 /// The PKCS#11 3.2 function list, which has all functions.
 pub static LIST_3_2: CK_FUNCTION_LIST_3_2 = with_3_2!(list_3_2);

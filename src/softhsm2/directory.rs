@@ -56,7 +56,7 @@ pub fn scan(token_directory: &Path) -> Result<TokenDirectories, Failure> {
     Ok(found)
 }
 
-pub(crate) fn is_unconverted(directory: &Path) -> bool {
+pub fn is_unconverted(directory: &Path) -> bool {
     // SoftHSM2 may leave an empty file in a directory that is not its own.
     let is_token = |file: fs::Metadata| file.len() > 0 || !directory.join(TOKEN_FILE).exists();
     [OLD_TOKEN_FILE, OLD_DATABASE_FILE].iter().any(|name| directory.join(name).metadata().is_ok_and(is_token))
@@ -82,6 +82,13 @@ pub(crate) fn serial_of(name: Id) -> String {
 
 pub fn slot_number(serial: &str) -> u64 {
     u64::from_str_radix(serial, 16).unwrap_or_default() & 0x7fff_ffff
+}
+
+/// Fails before it deletes a file if the directory itself could not be removed.
+pub fn remove_token(directory: &Path) -> io::Result<()> {
+    accessat(CWD, parent_directory(directory), Access::WRITE_OK, AtFlags::EACCESS)?;
+    fs::remove_file(directory.join(TOKEN_FILE))?;
+    fs::remove_dir_all(directory)
 }
 
 /// The private directory of a token that is being made. It is removed on drop, unless it was published.

@@ -75,7 +75,7 @@ pub use format::FORMAT_MARKER_ID;
 use group_commit::WriteConnection;
 pub use key_ring::{KeyRing, ReencryptCursor};
 pub use key_slot::{KeySlotKey, UnlockedKeySlot};
-pub use location::report_setup_error;
+pub use location::{is_reported, report_setup_error};
 pub use new_file::{create_directory, create_file};
 pub use outbox::{OutboxMark, OutboxPriority};
 pub use provider::{

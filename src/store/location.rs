@@ -111,10 +111,16 @@ fn nearest_existing_directory(path: &Path) -> Option<PathBuf> {
     ancestors.filter_map(|directory| real_path(directory).ok()).find(|directory| directory.is_dir())
 }
 
+static REPORTED_REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+/// Returns whether [`report_setup_error`] has printed this reason.
+pub fn is_reported(reason: &str) -> bool {
+    locked(&REPORTED_REASONS).iter().any(|reported| reported == reason)
+}
+
 /// Logs `reason` for a setup problem and returns `error`. If logging is off, the reason is printed to standard error
 /// instead, but only once, because clients keep retrying.
 pub fn report_setup_error(error: Error, reason: String) -> Error {
-    static REPORTED_REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let mut reported = locked(&REPORTED_REASONS);
     if log::max_level() == log::LevelFilter::Off && !reported.contains(&reason) {
         print_warning(&reason);

@@ -278,6 +278,7 @@ fn key_subcommands_do_not_import_from_parent_module() {
 
 /// The files and directories that deal with C or raw memory. Only they may have `unsafe` and C structures.
 const UNSAFE_ALLOWED: &[&str] = &[
+    "cli/module",
     "cli/module.rs",
     "daemon/setup/account.rs",
     "cli/windows/win32.rs",

@@ -10,6 +10,8 @@
 pub(crate) mod options;
 #[cfg(unix)]
 mod pkcs11;
+#[cfg(unix)]
+mod softhsm2;
 pub(crate) mod wrapped;
 
 use super::method::{OaepHashes, WrapMethod};
@@ -81,10 +83,14 @@ pub(crate) enum ImportCommand {
         #[command(flatten)]
         placing: ImportOptions,
     },
-    /// Import keys and certificates from another token, such as SoftHSM2, through its PKCS#11 library.
+    /// Import keys and certificates from another token through its PKCS#11 library.
     #[command(override_usage = "strongroom key import pkcs11 <MODULE> [OPTIONS]")]
     #[cfg(unix)]
     Pkcs11(pkcs11::Pkcs11),
+    /// Import all objects of a SoftHSM2 token from its files, even keys that are not extractable.
+    #[command(override_usage = "strongroom key import softhsm2 <DIRECTORY> [OPTIONS]")]
+    #[cfg(unix)]
+    Softhsm2(softhsm2::Softhsm2Import),
     /// Import secret keys, one from each file.
     #[command(
         visible_alias = "raw",
@@ -340,7 +346,10 @@ fn output(noun: &str, rows: Vec<ImportRow>) -> Output {
 fn warn_duplicate_labels(session: &Session, rows: &[ImportRow]) -> Result<(), Failure> {
     let labels: BTreeSet<_> =
         rows.iter().filter(|row| row.outcome == RowOutcome::Imported).map(|row| &row.label).collect();
-    labels.into_iter().try_for_each(|label| find::warn_duplicate_label(session, label))
+    labels
+        .into_iter()
+        .filter(|label| !label.is_empty())
+        .try_for_each(|label| find::warn_duplicate_label(session, label))
 }
 
 fn summarize_imports(
@@ -407,6 +416,8 @@ impl Run for ImportCommand {
             }
             #[cfg(unix)]
             ImportCommand::Pkcs11(other) => other.run(context),
+            #[cfg(unix)]
+            ImportCommand::Softhsm2(files) => files.run(context),
             ImportCommand::Secret { files: paths, key_type, encoding, placing } => {
                 let number = match key_type {
                     SecretType::Aes => CKK_AES,

@@ -15,7 +15,7 @@ static TOKEN_OPTIONS: Mutex<Vec<(&str, String)>> = Mutex::new(Vec::new());
 
 /// Subcommands that messages suggest without adding this invocation's `--config` and `--slot`, because they must be run
 /// for another slot or host.
-const OTHER_TOKEN_COMMANDS: [&str; 2] = ["cluster join", "cluster clone"];
+const OTHER_TOKEN_COMMANDS: [&str; 3] = ["cluster join", "cluster clone", "slot convert-softhsm2"];
 
 /// The beginnings of the commands that need the token's file. `cluster create`, `join`, `start` and `clone` are left out:
 /// they run on a machine that is not a host yet, and the messages that suggest them say which.
@@ -55,9 +55,10 @@ pub(crate) fn set_slot_is_remote(is_remote: bool) {
 /// Sets the configuration and slot that suggested commands refer to from now on.
 pub(crate) fn set_token_options(options: &Options) {
     let config = options.config.as_deref().map(|path| ("--config", quoted(path)));
+    let drop_in = options.softhsm2_token.as_deref().map(|token| ("--softhsm2-token", quoted(token)));
     let slot = options.slot.map(|slot| ("--slot", slot.to_string()));
     let member = options.at_member.as_ref().map(|member| ("--member", quoted(Path::new(member))));
-    *locked(&TOKEN_OPTIONS) = [config, slot, member].into_iter().flatten().collect();
+    *locked(&TOKEN_OPTIONS) = [config, drop_in, slot, member].into_iter().flatten().collect();
 }
 
 /// Renders a hint whose commands act on this invocation's token.

@@ -175,6 +175,7 @@ pub static NEVER_COVERED: &[(&[&str], &str)] = &[
             "cluster migrate",
             "cluster resync",
             "cluster reconnect",
+            "slot convert-softhsm2",
             "slot rename",
             "slot share",
         ],

@@ -112,9 +112,15 @@ impl AllowSwitch {
             AllowSwitch::TlsVectors => "derive the keys without IVs",
             AllowSwitch::TripleDes => "use AES",
         };
-        let (prefix, place) =
-            if super::is_drop_in() { ("strongroom.allow.", "softhsm2.conf") } else { ("", "[slot.allow]") };
-        format!("{safe_way}; if that is impossible, set `{prefix}{} = true` in {place}", self.name())
+        format!("{safe_way}; if that is impossible, set {}", self.setting())
+    }
+
+    /// Returns the line that turns the switch on, and where it goes.
+    pub fn setting(self) -> String {
+        match super::is_drop_in() {
+            true => format!("`strongroom.allow.{} = true` in softhsm2.conf", self.name()),
+            false => format!("`{} = true` in [slot.allow]", self.name()),
+        }
     }
 
     /// Whether the switch allows something that FIPS 140-3 does not approve. Such a switch contradicts

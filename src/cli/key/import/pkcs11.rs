@@ -3,7 +3,7 @@
 
 use super::import_each;
 use crate::context::Context;
-use crate::identity::{prompt_password, secret_from_env};
+use crate::identity::{SOURCE_PIN_VARIABLE, read_source_pin};
 use crate::key::import::options::ImportOptions;
 use crate::module::{Module, ModuleError, ModuleSession};
 use crate::output::{CommandResult, Failure, failure, quoted};
@@ -17,6 +17,7 @@ use strongroom_crypto::{Secret, aes, pkcs8};
 use strongroom_keyfile::diagnosis;
 use strongroom_keyfile::read::{KeyFileContent, KeyFileItem};
 use strongroom_model::object::Value;
+use strongroom_model::token::Role;
 use strongroom_operations::import::{self, ImportError, ImportResult};
 use strongroom_operations::key::state::AttributeReader;
 use strongroom_operations::parameters::Bytes;
@@ -28,8 +29,6 @@ const RESTRICTIONS: [(u64, &str); 3] = [
     (CKA_ALLOWED_MECHANISMS, "allowed-mechanisms"),
     (CKA_WRAP_WITH_TRUSTED, "wrap-with-trusted"),
 ];
-
-const SOURCE_PIN_VARIABLE: &str = "STRONGROOM_FROM_PIN";
 
 const IMPORTABLE_CLASSES: [(CK_OBJECT_CLASS, &str); 3] =
     [(CKO_PRIVATE_KEY, "private key"), (CKO_SECRET_KEY, "secret key"), (CKO_CERTIFICATE, "certificate")];
@@ -87,8 +86,7 @@ fn log_in<'a>(
     module: &'a Module,
     (slot, label): &(CK_SLOT_ID, String),
 ) -> Result<ModuleSession<'a>, Failure> {
-    let pin = secret_from_env(SOURCE_PIN_VARIABLE)
-        .map_or_else(|| prompt_password(&format!("PIN of the token {label}"), SOURCE_PIN_VARIABLE), Ok)?;
+    let pin = read_source_pin(Role::User, label)?;
     module.log_in(*slot, &pin).map_err(|module_error| match module_error.code {
         CKR_PIN_INCORRECT | CKR_PIN_LEN_RANGE | CKR_PIN_INVALID => failure!(
             "The PIN of the token {label} is wrong; that token counts this as a failed login."
@@ -266,6 +264,7 @@ impl Pkcs11 {
         }
         let token = token(&module, self.from_token.as_deref())?;
         let session = log_in(&module, &token)?;
+        let is_softhsm2 = module.manufacturer()? == "SoftHSM";
         let source_objects = list_source_objects(&session)?;
         if source_objects.is_empty() {
             return Err(failure!("The token {} has no keys or certificates.", token.1)
@@ -275,28 +274,33 @@ impl Pkcs11 {
         // command.
         let placing = ImportOptions { skip_existing: true, ..self.placing.clone() };
         let import = if self.dry_run { import::preview_import } else { import::import_items };
-        import_each(context, "object", &source_objects, &placing, self.dry_run, |original, own| {
-            let id = Some(Bytes(original.id.clone())).filter(|Bytes(id)| !id.is_empty());
-            let placing = ImportOptions { id: placing.id.clone().or(id), ..placing.clone() };
-            match original.kind(&session) {
-                Ok(kind) => {
-                    let items = [KeyFileItem { kind, name: Some(original.label.clone()) }];
-                    let mut result = import(own, &placing.settings(), &items, &token.1)?;
-                    for &(kind, name) in RESTRICTIONS.iter().filter(|_| result.has_new_key) {
-                        let value = session.attribute(original.handle, kind).ok().flatten();
-                        let is_set = value.is_some_and(|value| value.iter().any(|byte| *byte != 0));
-                        if is_set && placing.attributes.iter().all(|(given, _)| *given != kind) {
-                            let key = original.name();
-                            result.notes.push(format!("Warning: {key} loses its restriction {name}."));
+        let outcome =
+            import_each(context, "object", &source_objects, &placing, self.dry_run, |original, own| {
+                let id = Some(Bytes(original.id.clone())).filter(|Bytes(id)| !id.is_empty());
+                let placing = ImportOptions { id: placing.id.clone().or(id), ..placing.clone() };
+                match original.kind(&session) {
+                    Ok(kind) => {
+                        let items = [KeyFileItem { kind, name: Some(original.label.clone()) }];
+                        let mut result = import(own, &placing.settings(), &items, &token.1)?;
+                        for &(kind, name) in RESTRICTIONS.iter().filter(|_| result.has_new_key) {
+                            let value = session.attribute(original.handle, kind).ok().flatten();
+                            let is_set = value.is_some_and(|value| value.iter().any(|byte| *byte != 0));
+                            if is_set && placing.attributes.iter().all(|(given, _)| *given != kind) {
+                                let key = original.name();
+                                result.notes.push(format!("Warning: {key} loses its restriction {name}."));
+                            }
                         }
+                        Ok(result)
                     }
-                    Ok(result)
+                    Err(refused @ ImportError::NotExtractable(_)) => {
+                        original.find_existing_import(&session, own).ok_or(refused)
+                    }
+                    Err(refused) => Err(refused),
                 }
-                Err(refused @ ImportError::NotExtractable(_)) => {
-                    original.find_existing_import(&session, own).ok_or(refused)
-                }
-                Err(refused) => Err(refused),
-            }
+            });
+        outcome.map_err(|failure| match is_softhsm2 {
+            true => failure.because("`strongroom key import softhsm2 DIRECTORY` reads SoftHSM2's files, and takes non-extractable keys too"),
+            false => failure,
         })
     }
 }

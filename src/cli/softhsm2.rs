@@ -1,0 +1,118 @@
+//! The command's part of the drop-in for SoftHSM2: the tool, the conversion, and the option `--softhsm2-token`.
+
+pub(crate) mod convert;
+pub(crate) mod tool;
+mod tool_import;
+
+use crate::command_tree::strip_command;
+use crate::context::Context;
+use crate::ignored;
+use crate::output::{Failure, failure};
+use crate::progress::Progress;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use strongroom_base::notices::queue_notice;
+use strongroom_crypto::Secret;
+use strongroom_model::config::{AllowedSwitches, Config};
+use strongroom_softhsm2::configuration::DropInConfig;
+use strongroom_softhsm2::reader::{ObjectFile, OldToken};
+use strongroom_softhsm2::{directory, slots};
+
+/// These serve a token to others, or write a configuration or a unit. They need a seal key that only its owner can read.
+const COMMANDS_FOR_CONFIGURED_SLOTS: [&str; 7] =
+    ["agent", "backup schedule", "cluster", "enroll", "kms", "serve", "slot share"];
+
+/// The options of the commands that read SoftHSM2's files.
+#[derive(clap::Args)]
+pub(crate) struct SourceOptions {
+    /// Take only the token with this label or serial number.
+    #[arg(long, value_name = "LABEL")]
+    pub(crate) from_token: Option<String>,
+    /// Take the object in this file, although it does not match its check value or its other half.
+    #[arg(long, value_name = "OBJECT")]
+    unchecked: Vec<String>,
+}
+
+impl SourceOptions {
+    pub(crate) fn read_objects(
+        &self,
+        token: &OldToken,
+        master_key: &Secret,
+    ) -> Result<Vec<ObjectFile>, Failure> {
+        let mut progress = Progress::new("files");
+        let files = token
+            .read_objects(master_key, &self.unchecked, &mut |done, total| progress.update(done, total))?;
+        progress.finish();
+        ignored::warn_unless_used(
+            files.iter().any(|file| file.is_among(&self.unchecked)),
+            "--unchecked",
+            "no file has that name",
+        );
+        Ok(files)
+    }
+}
+
+/// Says what is different for the objects that have arrived, and which switches their usages need.
+pub(crate) fn note_changes(files: &[&ObjectFile], allowed: AllowedSwitches) {
+    const MAX_NAMED: usize = 5;
+    let mut by_remark: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for file in files {
+        let Ok(object) = &file.object else { continue };
+        let switches = object.needed_switches().filter(|(switch, _)| !allowed.has(*switch));
+        let switches = switches.map(|(switch, usage)| format!("can {usage} only with {}", switch.setting()));
+        for remark in object.remarks.iter().map(ToString::to_string).chain(switches) {
+            by_remark.entry(remark).or_default().push(&file.description);
+        }
+    }
+    for (remark, names) in by_remark {
+        let (named, others) = names.split_at(names.len().min(MAX_NAMED));
+        let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+        queue_notice(format!(
+            "{} {}{more} {remark}.",
+            if names.len() == 1 { "The" } else { "Each of" },
+            named.join(", ")
+        ));
+    }
+    if !files.is_empty() {
+        queue_notice("SoftHSM2's files let PINs be guessed quickly. Destroy them, and their copies, once the keys work here and are backed up.".into());
+    }
+}
+
+pub(crate) fn check_token_option(context: &Context) -> Result<(), Failure> {
+    let is_running = |name: &&str| strip_command(&context.line.command, name).is_some();
+    if context.options.softhsm2_token.is_some() && COMMANDS_FOR_CONFIGURED_SLOTS.iter().any(is_running) {
+        return Err(Failure::usage("This command does not take --softhsm2-token.").hint(
+            "give the token's file token.db a [[slot]] in a configuration, and name that with --config.",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the configuration for `--softhsm2-token`. A directory need not exist, so that a backup can be restored to it.
+pub(crate) fn configure_token(name: &Path) -> Result<Config, Failure> {
+    let config = DropInConfig::load_or_default()?;
+    let text = name.to_string_lossy();
+    let is_directory = text.contains('/') || name.join(directory::TOKEN_FILE).exists();
+    let path = if is_directory { name.to_owned() } else { find_token(&DropInConfig::load()?, &text)? };
+    if directory::is_unconverted(&path) {
+        return Err(slots::build_unconverted_error(&path));
+    }
+    if directory::scan(&path).is_ok_and(|found| !found.ours.is_empty()) {
+        return Err(failure!("{text} is a directory of tokens.")
+            .hint("name one of its subdirectories, or a token's label."));
+    }
+    Ok(config.for_one_token(&path))
+}
+
+fn find_token(config: &DropInConfig, name: &str) -> Result<PathBuf, Failure> {
+    let mut found = slots::find_tokens(config, None, Some(name)).unwrap_or_default();
+    if found.is_empty() {
+        found = slots::find_tokens(config, Some(name), None)?;
+    }
+    let count = found.len();
+    found.pop().filter(|_| count == 1).ok_or_else(|| {
+        failure!("{count} readable tokens in {} are named {name}.", config.token_directory.display()).hint(
+            "give a serial number from softhsm2-util --show-slots, or the path of the token's directory.",
+        )
+    })
+}

@@ -1,0 +1,205 @@
+//! `softhsm2-util`: what this executable is under that name. Scripts parse its standard output, so that is SoftHSM2's.
+
+use super::tool_import;
+use crate::identity::prompt_password;
+use crate::install_library::DROP_IN_LIBRARY;
+use crate::module::{Module, ModuleToken};
+use crate::output::{Failure, failure};
+use std::fmt::Display;
+use std::io::Write;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::process::ExitCode;
+use strongroom_base::error::with_reasons;
+use strongroom_base::warning::print_stderr;
+use strongroom_crypto::Secret;
+use strongroom_softhsm2::configuration::DropInConfig;
+use strongroom_softhsm2::tool::{NAME, ToolAction, ToolOptions, USAGE, VERSION};
+use strongroom_softhsm2::{mark, slots};
+
+pub(crate) fn is_invoked() -> bool {
+    let program = std::env::args_os().next().unwrap_or_default();
+    Path::new(&program).file_name().is_some_and(|name| name.as_bytes().starts_with(NAME.as_bytes()))
+}
+
+pub(crate) fn run() -> ExitCode {
+    strongroom_model::config::become_drop_in();
+    let mut options = ToolOptions::default();
+    let action = options.read(std::env::args_os().skip(1));
+    if explain_failure(|| carry_out(action, &options)) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Returns whether `step` succeeds, and otherwise prints its failure with the library's reason.
+fn explain_failure(step: impl FnOnce() -> Result<(), Failure>) -> bool {
+    let (Err(failure), mut reasons) = with_reasons(step) else { return true };
+    let reason =
+        reasons.pop().map(|(_, reason)| reason).filter(|reason| !strongroom_store::is_reported(reason));
+    print_stderr(format_args!("ERROR: {}\n", reason.into_iter().fold(failure, Failure::because).to_line()));
+    false
+}
+
+fn carry_out(action: ToolAction, options: &ToolOptions) -> Result<(), Failure> {
+    let module =
+        || options.get("module").map_or_else(|| Ok(Module::own()?), |path| Module::load(Path::new(path)));
+    match action {
+        ToolAction::ShowSlots => show_slots(&module()?)?,
+        ToolAction::InitToken => init_token(&module()?, options)?,
+        ToolAction::Import => {
+            let module = module()?;
+            tool_import::import(&module, select_token(&module, options, false)?.slot, options)?;
+        }
+        ToolAction::DeleteToken => delete_token(options)?,
+        ToolAction::ShowConfig => show_config(options)?,
+        ToolAction::Version => say(VERSION),
+        ToolAction::Help => say(USAGE.trim_end()),
+        ToolAction::UnknownOption(word) => {
+            // What follows the name may be a PIN.
+            let word = word.to_string_lossy();
+            print_stderr(format_args!(
+                "{NAME}: unknown, ambiguous or incomplete option {}\n",
+                word.split('=').next().unwrap_or_default()
+            ));
+            say(USAGE.trim_end());
+        }
+        ToolAction::Unclear => {
+            say(USAGE.trim_end());
+            return Err(Failure::new("Give exactly one action."));
+        }
+    }
+    Ok(())
+}
+
+/// A reader that has gone, such as `grep -q`, does not stop the action.
+pub(super) fn say(line: impl Display) {
+    let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+fn show_slots(module: &Module) -> Result<(), Failure> {
+    say("Available slots:");
+    for slot in module.slots()? {
+        say(format_args!("Slot {slot}"));
+        explain_failure(|| {
+            say(module.describe_slot(slot)?.trim_end_matches('\n'));
+            Ok(())
+        });
+    }
+    Ok(())
+}
+
+fn show_config(options: &ToolOptions) -> Result<(), Failure> {
+    if options.require("show-config")? != "default-pkcs11-lib" {
+        return Err(Failure::new("--show-config knows only default-pkcs11-lib."));
+    }
+    let program = std::env::current_exe().unwrap_or_default();
+    let library = program.ancestors().nth(2).map(|prefix| prefix.join(DROP_IN_LIBRARY));
+    say(library
+        .filter(|path| path.is_file())
+        .ok_or_else(|| failure!("There is no ../{DROP_IN_LIBRARY} beside this tool."))?
+        .display());
+    Ok(())
+}
+
+fn select_token(module: &Module, options: &ToolOptions, takes_free: bool) -> Result<ModuleToken, Failure> {
+    if let Some(slot) = options.slot() {
+        return module.token(slot).map_err(|error| match error.code {
+            cryptoki_sys::CKR_SLOT_ID_INVALID => failure!("CKR_SLOT_ID_INVALID: Slot {slot} does not exist."),
+            _ => error.into(),
+        });
+    }
+    let mut tokens = module.all_tokens()?;
+    if takes_free && options.has("free") {
+        let free = tokens
+            .into_iter()
+            .find(|token| !token.is_initialized)
+            .ok_or_else(|| Failure::new("No slot is free."))?;
+        say(format_args!("Slot {} has a free/uninitialized token.", free.slot));
+        return Ok(free);
+    }
+    let selection = options.describe_selection().ok_or_else(|| {
+        Failure::new("Choose a token with --slot, --token or --serial, or a new one with --free.")
+    })?;
+    let matches = |name, value: &String| options.unpadded(name).is_none_or(|wanted| wanted == *value);
+    tokens.retain(|token| matches("token", &token.label) && matches("serial", &token.serial));
+    tokens.iter().for_each(|token| say(format_args!("Found slot {} with matching {selection}.", token.slot)));
+    take_only(tokens, selection)
+}
+
+fn take_only<T>(mut found: Vec<T>, selection: &str) -> Result<T, Failure> {
+    if found.len() > 1 {
+        return Err(
+            failure!("Found multiple tokens with that {selection}.").hint("choose one with --serial.")
+        );
+    }
+    found.pop().ok_or_else(|| failure!("Could not find a token with that {selection}."))
+}
+
+/// Prompts for a PIN that is missing or has a wrong length; twice, if it is a new one.
+pub(super) fn read_pin(options: &ToolOptions, option: &str, is_new: bool) -> Result<Secret, Failure> {
+    let fits = |pin: &Secret| (4..=255).contains(&pin.len());
+    if let Some(pin) = options.get(option).map(|pin| Secret::from(pin.as_bytes())).filter(fits) {
+        return Ok(pin);
+    }
+    let role = if option == "pin" { "user" } else { "SO" };
+    let ask = |verb| {
+        prompt_password(&format!("Please {verb} {role} PIN"), &format!("--{option} to 4 to 255 bytes"))
+    };
+    loop {
+        let pin = ask("enter")?;
+        if !fits(&pin) {
+            print_stderr("ERROR: A PIN has 4 to 255 bytes.\n");
+        } else if is_new && ask("reenter")? != pin {
+            print_stderr("ERROR: The PINs differ.\n");
+        } else {
+            return Ok(pin);
+        }
+    }
+}
+
+fn init_token(module: &Module, options: &ToolOptions) -> Result<(), Failure> {
+    let slot = select_token(module, options, true)?.slot;
+    let label = options.require("label")?.as_bytes();
+    let mut padded = [b' '; 32];
+    padded
+        .get_mut(..label.len())
+        .ok_or_else(|| Failure::new("A token's label has at most 32 bytes."))?
+        .copy_from_slice(label);
+    module.init_token(slot, padded, &read_pin(options, "so-pin", true)?, &read_pin(options, "pin", true)?)?;
+    let serial = module.token(slot)?.serial;
+    module.restart()?;
+    // The likely slot comes first, so that no other token is opened.
+    let mut candidates =
+        std::iter::once(strongroom_softhsm2::directory::slot_number(&serial)).chain(module.slots()?);
+    match candidates.find(|slot| module.token(*slot).is_ok_and(|token| token.serial == serial)) {
+        Some(new) if new != slot => {
+            say(format_args!("The token has been initialized and is reassigned to slot {new}"))
+        }
+        _ => say(format_args!("The token has been initialized on slot {slot}")),
+    }
+    Ok(())
+}
+
+fn delete_token(options: &ToolOptions) -> Result<(), Failure> {
+    // SoftHSM2 ignores the option, and deletes its own token of that name.
+    if options
+        .get("module")
+        .is_some_and(|path| std::fs::read(path).is_ok_and(|library| !mark::is_drop_in(&library)))
+    {
+        return Err(Failure::new("--delete-token cannot delete the token of another --module."));
+    }
+    let selection = options
+        .describe_selection()
+        .ok_or_else(|| Failure::new("Choose a token with --token or --serial."))?;
+    let found = slots::find_tokens(
+        &DropInConfig::load()?,
+        options.unpadded("token").as_deref(),
+        options.unpadded("serial").as_deref(),
+    )?;
+    for name in found.iter().filter_map(|path| path.file_name()) {
+        say(format_args!("Found token ({}) with matching {selection}.", name.display()));
+    }
+    let path = take_only(found, selection)?;
+    strongroom_softhsm2::directory::remove_token(&path)
+        .map_err(|error| failure!("{} cannot be deleted: {error}.", path.display()))?;
+    say(format_args!("The token ({}) has been deleted.", path.display()));
+    Ok(())
+}

@@ -1,0 +1,157 @@
+//! Copies the objects of another token one for one. Unlike the import of a file, it adds no public key, replaces no
+//! certificate, and keeps duplicates. Objects that the user has already are left as they are.
+
+use super::{
+    ImportError, ImportResult, ImportSettings, map_object_creation_error, search_template,
+    try_as_session_objects,
+};
+use crate::key;
+use crate::parameters::Bytes;
+use cryptoki_sys::*;
+use std::collections::HashMap;
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_crypto::Hash;
+use strongroom_keyfile::validation::validate_public_key;
+use strongroom_model::object::source::ObjectSource;
+use strongroom_model::object::{Object, Template, Value, rules};
+use strongroom_model::x509::Certificate;
+use strongroom_protocol::admin::report::Failure;
+
+/// A class, and the hash of each of its [`identifying_attributes`].
+type ContentKey = (u64, Vec<Vec<u8>>);
+
+#[derive(PartialEq)]
+struct ObjectNames {
+    label: Vec<u8>,
+    id: Vec<u8>,
+}
+
+pub struct ObjectCopier<'a> {
+    session: &'a Session,
+    options: ImportSettings<'a>,
+    is_dry_run: bool,
+    /// The objects from before the import that no source has been matched with yet.
+    unmatched: HashMap<ContentKey, Vec<ObjectNames>>,
+}
+
+impl<'a> ObjectCopier<'a> {
+    pub fn new(session: &'a Session, options: ImportSettings<'a>, is_dry_run: bool) -> Result<Self, Failure> {
+        let user = session.current_user()?.ok_or(Error::UserNotLoggedIn)?.name;
+        let mut unmatched: HashMap<_, Vec<_>> = HashMap::new();
+        for class in [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY, CKO_CERTIFICATE, CKO_DATA] {
+            let kinds =
+                [&[CKA_LABEL, CKA_ID], identifying_attributes(class), &ObjectSource::ATTRIBUTES].concat();
+            let (rows, _) = session.list(search_template(class, &[]), kinds, usize::MAX)?;
+            for row in rows.iter().filter(|row| ObjectSource::from_row(row).is_stored_by(&user)) {
+                let [label, id, content @ .., _, _] = &row[..] else { continue };
+                let names = ObjectNames { label: to_bytes(label), id: to_bytes(id) };
+                unmatched.entry(build_content_key(class, content)).or_default().push(names);
+            }
+        }
+        Ok(ObjectCopier { session, options, is_dry_run, unmatched })
+    }
+
+    /// `object` is what `template` describes, with the attributes that are computed from it.
+    pub fn copy(&mut self, template: &Template, object: &Object) -> Result<ImportResult, ImportError> {
+        let is_key = matches!(object.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY);
+        let names = self.choose_names(object);
+        let report = |ObjectNames { label, id }| ImportResult {
+            label: String::from_utf8_lossy(&label).into(),
+            id,
+            ..ImportResult::default()
+        };
+        if let Some(existing) = self.take_match(object, &names).map(report) {
+            if is_key {
+                self.options.closing.check_existing_key(self.session, &existing.label)?;
+            }
+            return Ok(ImportResult { present: true, ..existing });
+        }
+        let mut template = template.clone();
+        template.retain(|(kind, _)| ![CKA_LABEL, CKA_ID].contains(kind));
+        template.push((CKA_LABEL, Value::Bytes(names.label.clone())));
+        template.extend((object.class() != CKO_DATA).then(|| (CKA_ID, Value::Bytes(names.id.clone()))));
+        let template = if is_key {
+            self.options.key_template(self.session, template)?
+        } else {
+            key::template(template, &[], &[])
+        };
+        if self.is_dry_run {
+            try_as_session_objects(self.session, vec![template])?;
+        } else {
+            self.session.create([template], []).map_err(map_object_creation_error)?;
+        }
+        for option in ["--attributes", "--share-with", "--approvers", "--needs"] {
+            (self.options.note_option)(is_key, option, "no private or secret key was imported");
+        }
+        Ok(ImportResult { created: vec![describe(object)], has_new_key: is_key, ..report(names) })
+    }
+
+    fn choose_names(&self, object: &Object) -> ObjectNames {
+        let label = self.options.label.as_ref().map_or(object.bytes(CKA_LABEL), String::as_bytes).to_vec();
+        let mut id = self.options.id.as_ref().map_or(object.bytes(CKA_ID), |Bytes(id)| id).to_vec();
+        // The token gives a pair without an id this one, so its certificate needs it too.
+        if id.is_empty() {
+            let key = match object.class() {
+                CKO_CERTIFICATE => {
+                    Certificate::parse(object.bytes(CKA_VALUE)).map(|certificate| certificate.public_key_info)
+                }
+                _ => Some(object.bytes(CKA_PUBLIC_KEY_INFO).to_vec()),
+            };
+            id = key.and_then(|info| validate_public_key(&info).ok()).map(|key| key.id).unwrap_or_default();
+        }
+        ObjectNames { label, id }
+    }
+
+    /// A stored object may have been renamed or rotated since. But a check value has only 24 bits, so a secret key must
+    /// also have kept its id or the beginning of its label.
+    fn take_match(&mut self, object: &Object, names: &ObjectNames) -> Option<ObjectNames> {
+        let class = object.class();
+        let content: Vec<_> =
+            identifying_attributes(class).iter().map(|kind| rules::read(object, *kind)).collect();
+        let candidates = self.unmatched.get_mut(&build_content_key(class, &content))?;
+        let is_renamed = |stored: &ObjectNames| match class {
+            CKO_SECRET_KEY => {
+                !names.id.is_empty() && stored.id == names.id
+                    || !names.label.is_empty() && stored.label.starts_with(&names.label)
+            }
+            _ => class != CKO_DATA,
+        };
+        let position = candidates
+            .iter()
+            .position(|stored| stored == names)
+            .or_else(|| candidates.iter().position(is_renamed))?;
+        Some(candidates.swap_remove(position))
+    }
+}
+
+fn identifying_attributes(class: u64) -> &'static [u64] {
+    match class {
+        CKO_PRIVATE_KEY | CKO_PUBLIC_KEY => &[CKA_PUBLIC_KEY_INFO],
+        CKO_SECRET_KEY => &[CKA_KEY_TYPE, CKA_VALUE_LEN, CKA_CHECK_VALUE],
+        CKO_DATA => &[CKA_APPLICATION, CKA_OBJECT_ID, CKA_VALUE],
+        _ => &[CKA_VALUE],
+    }
+}
+
+fn to_bytes(value: &Result<Value, Error>) -> Vec<u8> {
+    value.as_ref().map(|value| value.with_c_bytes(<[u8]>::to_vec)).unwrap_or_default()
+}
+
+fn build_content_key(class: u64, values: &[Result<Value, Error>]) -> ContentKey {
+    (class, values.iter().map(|value| Hash::Sha256.digest(&to_bytes(value))).collect())
+}
+
+fn describe(object: &Object) -> String {
+    let algorithm = || {
+        validate_public_key(object.bytes(CKA_PUBLIC_KEY_INFO))
+            .map_or_else(|_| "key".into(), |key| key.description)
+    };
+    match object.class() {
+        CKO_PRIVATE_KEY => format!("private {}", algorithm()),
+        CKO_PUBLIC_KEY => format!("public {}", algorithm()),
+        CKO_SECRET_KEY => format!("secret {} bits", 8 * object.number(CKA_VALUE_LEN).unwrap_or_default()),
+        CKO_CERTIFICATE => "certificate".into(),
+        _ => "data".into(),
+    }
+}
