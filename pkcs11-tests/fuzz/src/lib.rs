@@ -26,6 +26,7 @@ pub mod responses;
 mod restore_check;
 pub mod sealed;
 mod service;
+pub mod softhsm2;
 pub mod xks;
 
 use std::fs;

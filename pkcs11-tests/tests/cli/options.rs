@@ -31,6 +31,7 @@ const GLOBAL_OPTIONS: [&str; 13] = [
     "--password-file",
     "--role",
     "--slot",
+    "--softhsm2-token",
     "--user",
 ];
 

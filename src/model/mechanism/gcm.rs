@@ -119,7 +119,8 @@ impl Transform for GcmEncryption {
 #[inline(always)]
 pub(super) fn check_gcm_params(iv: &[u8], tag_bits: usize) -> Result<()> {
     if iv.is_empty() || !matches!(tag_bits, 32 | 64 | 96 | 104 | 112 | 120 | 128) {
-        return Err(Error::MechanismParamInvalid);
+        return Err(Error::MechanismParamInvalid
+            .because("AES-GCM needs an IV, and a tag of 32, 64, or 96 to 128 bits"));
     }
     Ok(())
 }

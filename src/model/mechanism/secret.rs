@@ -18,7 +18,13 @@ pub(super) fn generate(template: &Object, allowed: fn(u64) -> bool) -> Result<Se
 /// Returns the key length that the template specifies. Fails with the same errors as [`generate`].
 pub(super) fn length(template: &Object, allowed: fn(u64) -> bool) -> Result<usize> {
     let length = template.number(CKA_VALUE_LEN).ok_or(Error::TemplateIncomplete)?;
-    if allowed(length) { Ok(length as usize) } else { Err(Error::KeySizeRange) }
+    if allowed(length) {
+        Ok(length as usize)
+    } else {
+        Err(Error::KeySizeRange.because(format_args!(
+            "CKA_VALUE_LEN is {length}, which is not a size that C_GetMechanismInfo allows"
+        )))
+    }
 }
 
 fn is_valid_secret_length(length: u64) -> bool {

@@ -19,7 +19,12 @@ pub(crate) fn fill_attributes(object: &mut Object) -> Result<()> {
     if value.is_empty() {
         let instead = [CKA_URL, CKA_HASH_OF_SUBJECT_PUBLIC_KEY, CKA_HASH_OF_ISSUER_PUBLIC_KEY];
         let missing = instead.iter().any(|kind| object.bytes(*kind).is_empty());
-        return if missing { Err(Error::TemplateIncomplete) } else { Ok(()) };
+        return if missing {
+            Err(Error::TemplateIncomplete
+                .because("a certificate needs CKA_VALUE, or CKA_URL and both hashes"))
+        } else {
+            Ok(())
+        };
     }
     let x509 = object.number(CKA_CERTIFICATE_TYPE) == Some(CKC_X_509);
     if let Some(head) = CertificateHead::parse(&value).filter(|_| x509) {

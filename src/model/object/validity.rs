@@ -70,11 +70,15 @@ pub fn end_of_day(date: &[u8; 8]) -> Option<u64> {
 /// the end.
 pub(crate) fn validate_dates(object: &Object) -> Result<()> {
     let date = |kind| match object.get(kind) {
-        Some(Value::Date(Some(date))) => day(date).map(Some).ok_or(Error::AttributeValueInvalid),
+        Some(Value::Date(Some(date))) => day(date).map(Some).ok_or_else(|| {
+            Error::AttributeValueInvalid.because("CKA_START_DATE or CKA_END_DATE is no day of the calendar")
+        }),
         _ => Ok(None),
     };
     match (date(CKA_START_DATE)?, date(CKA_END_DATE)?) {
-        (Some(start), Some(end)) if start > end => Err(Error::TemplateInconsistent),
+        (Some(start), Some(end)) if start > end => {
+            Err(Error::TemplateInconsistent.because("CKA_START_DATE is after CKA_END_DATE"))
+        }
         _ => Ok(()),
     }
 }

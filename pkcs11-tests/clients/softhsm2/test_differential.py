@@ -1,0 +1,136 @@
+"""Random sequences of the tool's actions, and of slot and token calls, give the same results with both products."""
+import os
+import random
+import re
+from collections import Counter
+
+from harness import DROP_IN, PIN, REAL, SO_PIN, Case, outcome
+
+SEED = int(os.environ.get("SEED", "1"))
+LABELS = ["a", "b", "'two words'", "x" * 32]
+ATTRIBUTES = ["class", "key_type", "label", "id", "private", "sensitive", "extractable", "local", "sign", "sign_recover",
+              "verify", "verify_recover", "encrypt", "decrypt", "wrap", "unwrap", "derive", "modulus", "ec_params"]
+
+
+class Observer:
+    """Names a product's tokens by the order of their creation, because their numbers are random."""
+
+    def __init__(self, product):
+        self.product, self.serials = product, []
+
+    def serial(self, index):
+        return (self.serials + ["f" * 16] * 9)[index]
+
+    def slot(self, index):
+        return int(self.serial(index), 16) & 0x7FFFFFFF
+
+    def normalize(self, result):
+        present = {path.name.replace("-", "")[16:] for path in self.product.tokens.iterdir()}
+        self.serials += present - set(self.serials)
+        text = str(result).replace(str(self.product.home), "")
+        for index, serial in enumerate(self.serials):
+            text = re.sub(rf"[-\w]{{19}}{serial[:4]}-{serial[4:]}", f"<directory {index}>", text)
+            text = text.replace(serial, f"<serial {index}>").replace(str(self.slot(index)), f"<slot {index}>")
+            text = text.replace(f"{self.slot(index):<#10x}", f"<hex {index}>")
+        return text
+
+    def run_tool(self, line, index):
+        ran = self.product.run("softhsm2-util " + line.format(slot=self.slot(index), serial=self.serial(index)))
+        slots = [int(slot) for slot in re.findall(r"^Slot (\d+)$", ran.stdout, re.MULTILINE)]
+        assert slots[:-1] == sorted(slots[:-1])
+        text = "usage" if "Usage:" in ran.stdout else self.normalize(ran.stdout)
+        if text.count("Found") > 1:
+            text = "several tokens"
+        return ran.returncode, slots[-1:], sorted(re.split(r"^(?=Slot)", text, flags=re.MULTILINE))
+
+    def contents(self):
+        product, found = self.product, {}
+        product.start()
+        for slot in product.slots()[:-1]:
+            product.open(slot, "CKU_USER")
+            rows = [str({name: outcome(product.read, key, name) for name in ATTRIBUTES}) for key in product.find()]
+            found[self.normalize(slot)] = sorted(rows)
+        return found
+
+    def make_call(self, name, index, small, pin):
+        product = self.product
+        listed = product.slots(asks_for_length=False)
+        slot = self.slot(index) if self.slot(index) in listed else small
+
+        def in_session(user, secret, action):
+            try:
+                product.open(slot, user, secret)
+                return action()
+            finally:
+                outcome(product.call, "CloseAllSessions", slot)
+
+        def initialize():
+            product.call("InitToken", slot, pin, len(pin), f"token {index}".encode().ljust(32))
+
+        def list_slots():
+            *tokens, spare = product.slots()
+            return tokens == sorted(tokens), sorted(map(self.normalize, tokens)), spare
+
+        return self.normalize(outcome({
+            "restart": product.start,
+            "list": list_slots,
+            "count": lambda: len(listed),
+            "info": lambda: product.token_info(slot),
+            "initialize": initialize,
+            "initialize with a session": lambda: in_session(None, pin, initialize),
+            "init pin": lambda: in_session("CKU_SO", SO_PIN, lambda: product.call("InitPIN", product.session, pin, len(pin))),
+            "set pin": lambda: in_session(None, pin, lambda: product.call("SetPIN", product.session, PIN, 4, pin, len(pin))),
+            "store": lambda: in_session("CKU_USER", pin, lambda: product.create("DATA", token=True) and len(product.find())),
+        }[name]))
+
+
+def choose_line(rng):
+    label = rng.choice(LABELS)
+    token = rng.choice([f"--token {label}", f"--tok={label}", "--slot {slot}", "--serial {serial}", "--slot {slot}",
+                        f"--token {label} --serial {{serial}}", f"--slot {rng.randrange(3)}", ""])
+    pins = f"--pin 1234 --so-pin {rng.choice(['567890'] * 5 + ['wrong'])}"
+    file = rng.choice(["rsa", "ec", "ec", "secret --file-pin word", "secret --file-pin wrong", "old", "absent", "aes --aes"])
+    extra = rng.choice(["", "", "--force", "--no-public-key", "--pin wrong", "--id 123", "--id xy"])
+    return rng.choice([
+        f"--init-token --free --label {label} {pins}",
+        f"--init {token} --label {rng.choice([*LABELS, 'x' * 33])} {pins}",
+        *[f"--import {file} {token} --label key --id 0{rng.randrange(3)} --pin 1234 {extra}"] * 4,
+        f"--delete-token {token}",
+        rng.choice(["--show-slots", "--show", "--module $MODULE --show-slot"]),
+        rng.choice(["", "-v", "--help", "--nothing", "--s", "--show-slots --init-token", f"--init-token --free {pins}", "--label"]),
+    ])
+
+
+class Differential(Case):
+    def observers(self):
+        return Observer(self.product(REAL)), Observer(self.product(DROP_IN))
+
+    def test_actions_of_the_tool(self):
+        rng, successes = random.Random(SEED), Counter()
+        for _ in range(3):
+            real, ours = self.observers()
+            real.product.sh(f"""openssl genrsa -out rsa 2048; openssl ecparam -genkey -name P-256 -noout -out old
+                openssl pkey -in old -out ec; openssl pkey -in old -aes256 -passout pass:word -out secret
+                printf 0123456789abcdef >aes; cp rsa old ec secret aes {ours.product.home}""")
+            for _ in range(70):
+                line, index = choose_line(rng), rng.randrange(3)
+                expected = real.run_tool(line, index)
+                self.assertEqual(ours.run_tool(line, index), expected, f"SEED={SEED}: {line}")
+                successes[line[:5]] += expected[0] == 0
+            self.assertEqual(ours.contents(), real.contents())
+        self.assertTrue(all(successes[action] for action in ["--ini", "--imp", "--del", "--sho"]), successes)
+
+    def test_slot_and_token_calls(self):
+        rng = random.Random(SEED)
+        calls = ["restart", "list", "count", "info", "info", "initialize", "initialize with a session", "init pin", "set pin", "store"]
+        for _ in range(4):
+            real, ours = self.observers()
+            real.product.start()
+            ours.product.start()
+            history = []
+            for _ in range(150):
+                name = rng.choice(calls)
+                # Too few different PINs to reach the lockout, which is a difference.
+                pin = rng.choice([SO_PIN if name == "initialize" else PIN] * 4 + [b"user:other", b"123", b"9" * 256])
+                history.append((name, rng.randrange(3), rng.randrange(3), pin))
+                self.assertEqual(ours.make_call(*history[-1]), real.make_call(*history[-1]), f"SEED={SEED}: {history[-6:]}")

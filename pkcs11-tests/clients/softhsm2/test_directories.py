@@ -1,0 +1,112 @@
+"""The drop-in's installation, its configuration, and what scripts do to its directory."""
+import os
+import resource
+import shutil
+
+from harness import DROP_IN, PINS, REAL, Case, outcome
+
+TOOL = "pkcs11-tool --module $MODULE --login --pin 1234"
+GENERATE = f"{TOOL} --keypairgen --key-type EC:prime256v1 --id 01"
+SIGN = f"echo data | {TOOL} --sign -m ECDSA-SHA256 --id 01 >/dev/null"
+
+
+class Directories(Case):
+    def setUp(self):
+        self.ours = self.product(DROP_IN)
+        self.sh = self.ours.sh
+
+    def test_the_ordinary_token_is_out_of_reach_under_any_name(self):
+        self.sh("strongroom init; strongroom key create precious; cp $MODULE libstrongroom.so")
+        self.sh("pkcs11-tool --module $PWD/libstrongroom.so --init-token --label test --so-pin 567890")
+        self.sh(f"softhsm2-util --init-token --slot 0 --label again {PINS}", fails=True)
+        self.assertEqual(len(list(self.ours.tokens.iterdir())), 1)
+        self.assertIn("precious", self.sh(f"cp {os.environ['STRONGROOM']} libsofthsm2.so; pkcs11-tool --module $PWD/libsofthsm2.so -O"))
+
+    def test_installation_replaces_only_its_own_files(self):
+        for file in ["bin/softhsm2-util", "lib/softhsm/libsofthsm2.so"]:
+            self.sh(f"install -D /usr/{file} real/{file}")
+            self.assertIn("not replaced", self.sh("strongroom install-library --softhsm2 --prefix real", fails=True))
+            self.assertEqual(self.sh(f"cmp /usr/{file} real/{file}; find real -type f -print -delete"), f"real/{file}\n")
+        self.sh("for _ in 1 2; do strongroom install-library --softhsm2 --prefix real; done")
+        self.sh("cmp $MODULE $(real/bin/softhsm2-util --show-config default-pkcs11-lib)")
+
+    def test_both_products_read_the_same_configuration(self):
+        for product in (self.product(REAL), self.ours):
+            product.make_token("found")
+            product.config.write_bytes(b"junk \xff\ndirectories.tokendir=no\n directories.tokendir\t= tokens/ = x # y\r\nlog.level=ERROR")
+            product.sh("softhsm2-util --show-slots | grep found; install -D softhsm2.conf .config/softhsm2/softhsm2.conf")
+            product.sh("env -u SOFTHSM2_CONF XDG_CONFIG_HOME=$PWD/other softhsm2-util --show-slots | grep found")
+            for change in ["SOFTHSM2_CONF=", "SOFTHSM2_CONF=absent", "cd tokens;"]:
+                product.sh(f"{change} softhsm2-util --show-slots", fails=True)
+
+    def test_settings(self):
+        self.ours.configure("slots.mechanisms = CKM_AES_KEY_GEN,CKM_AES_CBC\nslots.removable = true\nobjectstore.umask = 0027")
+        token = self.ours.make_token()
+        self.assertEqual([path.stat().st_mode & 0o777 for path in (token, token / "token.seal")], [0o750, 0o640])
+        self.assertIn("removable", self.sh("pkcs11-tool --module $MODULE -Lv"))
+        self.ours.log_in()
+        self.assertEqual(self.ours.make("GetMechanismList", self.ours.slots()[0], None), 2)
+        self.assertEqual(outcome(self.ours.use, "Encrypt", self.ours.generate(value_len=16), "AES_ECB"), "MECHANISM_INVALID")
+        self.ours.configure("strongroom.allow.everything = true")
+        self.assertIn("unknown switch", self.sh("softhsm2-util --show-slots", fails=True))
+
+    def test_directories_are_copied_renamed_opened_and_removed(self):
+        token = self.ours.make_token()
+        self.sh(GENERATE)
+        listing = self.sh("softhsm2-util --show-slots")
+        self.sh(f"cp -r {token} tokens/copy")
+        self.assertIn("same slot number", self.sh("softhsm2-util --show-slots", fails=True))
+        self.sh(f"rm -r {token}; ln -s copy tokens/link; mkdir tokens/lost+found; chmod -R 777 tokens; {SIGN}")
+        self.assertEqual(self.sh("softhsm2-util --show-slots"), listing)
+        self.sh("""printf '[[slot]]\\npath = "tokens/copy/token.db"' >own.toml""")
+        self.assertIn("read by others", self.sh("strongroom --config own.toml key list", fails=True))
+        self.sh("chmod -R go= tokens; strongroom --config own.toml key list; rm -r tokens/*")
+        self.assertEqual(self.sh("softhsm2-util --show-slots | grep ^Slot"), "Slot 0\n")
+
+    def test_another_owner_and_a_read_only_directory(self):
+        self.ours.make_token()
+        self.sh(f"{GENERATE}; cp -r {DROP_IN}/* .; chmod -R a+rX .")
+        other = "MODULE=$PWD/lib/softhsm/libsofthsm2.so "
+        if os.geteuid() == 0:
+            self.sh("chown -R 65534 tokens")
+            other += "setpriv --reuid=65534 --regid=65534 --clear-groups"
+        self.sh(f"{other} sh -c '{GENERATE}'; chmod -R a-w tokens; {other} sh -c '{SIGN}'")
+        for action in [f"--init-token --free --label two {PINS}", "--delete-token --token one"]:
+            self.assertIn("Permission denied", self.sh(f"{other} bin/softhsm2-util {action}", fails=True))
+        self.sh(SIGN)
+
+    def test_processes_take_the_spare_slot_at_once(self):
+        self.sh(f"seq 8 | xargs -P8 -n1 softhsm2-util --init-token --free {PINS} --label")
+        self.assertEqual(self.sh("softhsm2-util --show-slots | grep 'Label: *[1-8]' | sort -u | wc -l"), "8\n")
+
+    def test_a_child_inherits_only_if_it_finds_no_configuration(self):
+        self.ours.make_token()
+        self.ours.start()
+        for config, count in [(self.product(DROP_IN).config, 1), (self.ours.home / "absent", 2)]:
+            if (child := os.fork()) == 0:
+                self.ours.config = config
+                os._exit(99 if outcome(self.ours.start) else len(self.ours.slots()))
+            self.assertEqual(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), count)
+
+    def test_the_command_unlocks_backs_up_and_restores(self):
+        token = self.ours.make_token()
+        listing = self.sh(f"{GENERATE} >/dev/null 2>&1; chmod -R 777 tokens; softhsm2-util --show-slots")
+        self.assertIn("CKR_PIN_LOCKED", self.sh(f"for n in 1 2 3 4 5; do {TOOL}$n -O || true; done; {SIGN}", fails=True))
+        self.sh(f"""strongroom --softhsm2-token one user unlock user; echo a long phrase >phrase
+            strongroom --softhsm2-token one backup create --out saved --passphrase-file phrase; rm -r {token}
+            strongroom --softhsm2-token {token} backup restore saved --passphrase-file phrase; {SIGN}""")
+        self.assertEqual(self.sh("softhsm2-util --show-slots"), listing)
+        self.assertIn("[[slot]]", self.sh("strongroom --softhsm2-token one serve --socket socket", fails=True))
+
+    def test_a_thousand_tokens_need_few_descriptors(self):
+        token = self.ours.make_token()
+        for number in range(999):
+            shutil.copytree(token, self.ours.tokens / str(number), ignore=shutil.ignore_patterns("serial", "*-reserve"))
+        self.assertEqual(self.sh("ulimit -n 1024; softhsm2-util --show-slots | grep -c 'Label: *one'"), "1000\n")
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self.addCleanup(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (64, limits[1]))
+        self.ours.start()
+        for slot in self.ours.slots()[:100]:
+            self.ours.open(slot)
+            self.ours.call("CloseSession", self.ours.session)

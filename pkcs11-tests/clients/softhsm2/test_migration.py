@@ -1,0 +1,156 @@
+"""Tokens that the real SoftHSM2 has made are imported and converted."""
+import ctypes
+import json
+import os
+import re
+import shutil
+
+from harness import DROP_IN, P256, REAL, Case, encode, mechanism, outcome, template
+
+TOOL = "pkcs11-tool --module $MODULE --login --pin 1234"
+IMPORT, CONVERT = "strongroom key import softhsm2 tokens", "strongroom slot convert-softhsm2"
+KEYTOOL = ("keytool -J-XX:TieredStopAtLevel=1 -keystore NONE -storetype PKCS11 -storepass 1234 "
+           "-addprovider SunPKCS11 -providerarg java.cfg")
+# Firefox reaches a token through NSS, and OpenSSL's engine uses keys that were imported.
+CLIENTS = f"""
+    {TOOL} --keypairgen --key-type rsa:2048 --id 01 --label tool --allowed-mechanisms SHA256-RSA-PKCS
+    {TOOL} --keygen --key-type AES:32 --id 03 --label aes
+    {TOOL} --write-object softhsm2.conf --type data --label note --application-label notes --private
+    printf 'name=old\\nlibrary=%s\\nslotListIndex=0\\n' $MODULE >java.cfg
+    {KEYTOOL} -genkeypair -keyalg EC -alias java -dname CN=java
+    {KEYTOOL} -genseckey -keyalg AES -keysize 128 -alias java-aes
+    mkdir nss; echo 1234 >pin; certutil -N -d nss --empty-password; modutil -force -dbdir nss -add old -libfile $MODULE
+    certutil -R -d nss -h one -f pin -z softhsm2.conf -s CN=nss -o nss.csr
+    openssl genrsa -out key.pem; softhsm2-util --import key.pem --token one --label RSA --id 0300 --pin 1234
+    PKCS11_MODULE_PATH=$MODULE openssl req -x509 -engine pkcs11 -keyform engine -key 'pkcs11:object=RSA;pin-value=1234' \\
+        -subj /CN=openssl -outform DER -out crt || test -s crt  # SoftHSM2 crashes when OpenSSL exits.
+    {TOOL} --write-object crt --type cert --id 0300 --label RSA
+    {TOOL} --keypairgen --key-type EC:edwards25519 --id 02 --label edwards
+    openssl genpkey -algorithm ED448 -out key.pem; softhsm2-util --import key.pem --token one --label 448 --id 05 --pin 1234
+"""
+KEPT = ["class", "label", "id", "key_type", "private", "sensitive", "extractable", "modifiable", "copyable", "destroyable", "sign",
+        "sign_recover", "verify", "encrypt", "decrypt", "wrap", "unwrap", "derive", "allowed_mechanisms", "always_authenticate",
+        "wrap_with_trusted", "end_date", "subject", "application", "value", "modulus", "ec_params"]
+OPERATIONS = {"CKK_RSA": ("Sign", "SHA256_RSA_PKCS"), "CKK_EC_EDWARDS": ("Sign", "EDDSA"), "CKK_AES": ("Encrypt", "AES_ECB"),
+              "CKK_GENERIC_SECRET": ("Sign", "SHA256_HMAC")}
+
+
+def describe(product):
+    """Returns each object's attributes, with a signature or a ciphertext."""
+    product.log_in()
+    rows = []
+    for kind in ["CKO_PRIVATE_KEY", "CKO_SECRET_KEY", "CKO_PUBLIC_KEY", "CKO_CERTIFICATE", "CKO_DATA"]:
+        for handle in product.find(CLASS=kind, token=True):
+            row = {name: outcome(product.read, handle, name) for name in KEPT}
+            for key_type, (operation, name) in OPERATIONS.items():
+                if kind != "CKO_PUBLIC_KEY" and row["key_type"] == encode(key_type):
+                    row["result"] = product.use(operation, handle, name)
+            rows.append(row)
+    product.stop()
+    return sorted(rows, key=str)
+
+
+def contents(directory):
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
+
+
+class Migration(Case):
+    def setUp(self):
+        self.real = self.product(REAL)
+        self.token = self.real.make_token()
+        self.ours, self.ordinary = self.product(DROP_IN, self.real.home), self.product(DROP_IN, self.real.home)
+        self.ordinary.library = ctypes.CDLL(os.environ["STRONGROOM"])
+        config = self.real.home / ".config/strongroom/config.toml"
+        config.parent.mkdir(parents=True)
+        config.write_text("[[slot]]\npath = 'token.db'\nkdf = { memory_kib = 8192, passes = 1 }")
+        os.environ["STRONGROOM_CONFIG"] = str(config)
+        self.sh = self.ours.sh
+        self.sh("strongroom init")
+
+    def object_files(self):
+        return set(self.token.glob("*-*.object"))
+
+    def outcomes(self, options=""):
+        report = json.loads(self.ours.run(f"{IMPORT} --json {options}").stdout)
+        return [row["outcome"] for row in report.get("shown", report["data"])["objects"]]
+
+    def test_keys_of_four_clients_give_the_same_results(self):
+        real = self.real
+        real.sh(CLIENTS)
+        real.log_in()
+        real.generate(token=True, value_len=24, label=b"\xff\n", destroyable=False, modifiable=False, end_date=b"20990101", decrypt=False)
+        real.generate("GENERIC_SECRET", token=True, value_len=40, extractable=True, wrap_with_trusted=True, copyable=False)
+        for _ in range(2):
+            real.create("DATA", token=True, label=b"twin")
+        expected, listing, files = describe(real), real.sh("softhsm2-util --show-slots"), contents(self.token)
+        self.assertEqual(sum("result" in row for row in expected), 9)
+        for options, result in [("--dry-run", "would be imported"), ("", "imported"), ("", "there already")]:
+            self.assertEqual(self.outcomes(options), [result] * len(expected))
+        self.assertEqual(describe(self.ordinary), expected)
+        self.assertIn(CONVERT, self.sh("softhsm2-util --show-slots", fails=True))
+        self.assertIn("strongroom.allow.wrap_and_decrypt", self.sh(f"{CONVERT}; {CONVERT}"))
+        self.assertEqual(contents(real.home / "tokens.softhsm2" / self.token.name), files)
+        self.assertEqual(self.sh("softhsm2-util --show-slots"), listing)
+        self.assertEqual(describe(self.ours), expected)
+        self.sh(f'sed -i "s|library=.*|library=$MODULE|" java.cfg; {KEYTOOL} -certreq -alias java | openssl req -verify 2>&1 | grep OK')
+        self.ours.log_in()
+        for history in ["local", "always_sensitive", "never_extractable", "trusted"]:
+            self.assertEqual(self.ours.find(**{history: True}), [])
+
+    def test_derived_and_unwrapped_keys_templates_and_x25519(self):
+        real = self.real
+        real.log_in()
+        public, private = real.generate_pair("EC_EDWARDS", {"ec_params": b"\x13\x0acurve25519"}, token=True, derive=True)
+        point, readable = real.read(public, "ec_point")[2:], {"key_type": "CKK_AES", "value_len": 32, "extractable": True, "sensitive": False}
+        derived = real.agree(private, point, token=True, **readable)
+        secret, nested = real.read(derived, "value"), template(label=b"only this")[0]
+        wrapped = real.output_of("WrapKey", mechanism("AES_KEY_WRAP"), derived, derived)
+        real.make("UnwrapKey", real.session, mechanism("AES_KEY_WRAP"), derived, wrapped, len(wrapped),
+                  *template(CLASS="CKO_SECRET_KEY", key_type="CKK_AES", token=True, wrap_template=nested))
+        self.sh(CONVERT)
+        self.ours.log_in()
+        self.assertEqual(len(self.ours.find(wrap_template=nested)), 1)
+        self.assertEqual(self.ours.read(self.ours.agree(*self.ours.find(CLASS="CKO_PRIVATE_KEY"), point, **readable), "value"), secret)
+
+    def test_a_key_that_is_cut_anywhere_is_refused(self):
+        self.real.sh(f"{TOOL} --keygen --key-type AES:16 --private")
+        whole = self.object_files().pop().read_bytes()
+        for length in range(len(whole)):
+            (self.token / f"{length}.object").write_bytes(whole[:length])
+        self.sh(f"cd {self.token}; truncate -s 100G large.object; mkfifo pipe.object; mkdir directory.object")
+        self.assertEqual(sorted(self.outcomes()), ["failed"] * (len(whole) + 3) + ["imported"])
+
+    def test_altered_values_are_refused(self):
+        self.real.log_in()
+        self.real.generate(token=True, value_len=32)
+        self.real.generate_pair("EC", {"ec_params": P256}, token=True, id=b"1")
+        for path in self.object_files():
+            # The tenth byte of the IV of CKA_VALUE.
+            path.write_bytes(re.sub(rb"(?s)(\0{7}\x11\0{7}\x03.{17})(.)", lambda m: m[1] + bytes([m[2][0] ^ 1]), path.read_bytes()))
+        self.assertEqual(self.outcomes(), ["failed"] * 3)
+        self.assertEqual(self.outcomes(" ".join(f"--unchecked {path}" for path in self.object_files())), ["imported"] * 3)
+
+    def test_a_conversion_takes_all_or_changes_nothing(self):
+        self.real.log_in()
+        self.real.generate("DES2", token=True, label=b"weak")
+        weak = self.object_files().pop().stem
+        self.real.generate("DES3", token=True)
+        self.real.make_token("two")
+        self.sh("chmod -R g+rwX tokens; test $(id -u) != 0 || chown -R 12:34 tokens; cp -a tokens before")
+        for line, cause in [(CONVERT, f"{weak} (secret key weak)"), (f"{CONVERT} --leave-out {weak}", "strongroom.allow.triple_des"),
+                            (f"STRONGROOM_FROM_PIN=4321 {CONVERT}", "is wrong"), (f"STRONGROOM_FROM_SO_PIN=1234 {CONVERT}", "is wrong"),
+                            (f"{CONVERT} --keep-in tokens/old", "outside"), (IMPORT, "several tokens"),
+                            (f"STRONGROOM_FROM_PIN=4321 {IMPORT} --from-token one", "is wrong")]:
+            self.assertIn(cause, self.sh(line, fails=True))
+            self.sh("diff -r before tokens")
+        self.ours.configure("strongroom.allow.triple_des = true")
+        self.assertIn(f"Left out: {weak}", self.sh(f"{CONVERT} --leave-out {weak} --keep-in old; diff -r before old"))
+        self.assertEqual(*(self.sh(f"find {name} -printf '%y %m %U %G\\n' | sort -u") for name in ("before", "tokens")))
+        shutil.copytree(self.real.home / "old" / self.token.name, self.token)
+        self.assertIn("converted already", self.sh(CONVERT, fails=True))
+
+    def test_the_sqlite_back_end_is_named(self):
+        (self.token / "token.object").rename(self.token / "sqlite3.db")
+        self.sh("softhsm2-util --show-slots", fails=True)
+        for command in (IMPORT, CONVERT):
+            self.assertIn("SQLite", self.sh(command, fails=True))
