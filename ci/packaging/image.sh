@@ -22,3 +22,22 @@ image_tree() { # image_tree TREE COMMAND LIBRARY [ETCD]
     chmod 700 "$tree/var/lib/strongroom"
     chown 10001:10001 "$tree/var/lib/strongroom"
 }
+
+# Puts the drop-in at the paths of Debian's SoftHSM2. Its tool is a link to the command.
+drop_in_tree() { # drop_in_tree TREE COMMAND LIBRARY
+    local directory
+    directory=$(uname -m)-linux-gnu/softhsm
+    STRONGROOM=$3 PATH=$1/usr/bin "$2" install-library --softhsm2 --prefix "$1/usr" >/dev/null
+    mkdir -p "$1/usr/lib/$directory"
+    mv "$1/usr/lib/softhsm/libsofthsm2.so" "$1/usr/lib/$directory"
+    ln -s "../$directory/libsofthsm2.so" "$1/usr/lib/softhsm"
+    ln -sf strongroom "$1/usr/bin/softhsm2-util"
+}
+
+# /softhsm2 is for `COPY --from=strongroom /softhsm2 /`. Its configuration is the last that the drop-in looks for.
+image_drop_in() { # image_drop_in TREE
+    drop_in_tree "$1/softhsm2" "$1$image_entrypoint" "$1/usr/lib/pkcs11/libstrongroom.so"
+    ln "$1$image_entrypoint" "$1/softhsm2/usr/bin"
+    mkdir -p "$1"/softhsm2/{usr/local/etc,var/lib/softhsm/tokens}
+    echo "directories.tokendir = /var/lib/softhsm/tokens" >"$1/softhsm2/usr/local/etc/softhsm2.conf"
+}
