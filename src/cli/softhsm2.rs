@@ -101,6 +101,12 @@ pub(crate) fn configure_token(name: &Path) -> Result<Config, Failure> {
         return Err(failure!("{text} is a directory of tokens.")
             .hint("name one of its subdirectories, or a token's label."));
     }
+    if !path.exists() {
+        let slot = directory::slot_number(&directory::read_serial(&path));
+        queue_notice(format!(
+            "A token in {text} gets slot {slot}. For its former numbers, use its directory's former name, or write the serial number to {text}/serial."
+        ));
+    }
     Ok(config.for_one_token(&path))
 }
 

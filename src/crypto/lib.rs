@@ -25,6 +25,7 @@ pub mod dh;
 pub mod ec;
 pub(crate) mod ed448;
 pub mod edwards;
+mod explicit_curves;
 #[cfg(unix)]
 pub mod guarded;
 #[cfg(windows)]

@@ -63,7 +63,10 @@ unsafe fn read_template_at_depth(
             TemplatePurpose::Object => {
                 error.because(format_args!("{} in the template", attribute_label(raw_attribute.type_)))
             }
-            TemplatePurpose::Search => error,
+            TemplatePurpose::Search => error.because(format_args!(
+                "{} in the search has a wrong length or form",
+                attribute_label(raw_attribute.type_)
+            )),
         });
         // The trace entry is keyed by the address of `list`, so a nested attribute appears under its own template.
         trace::annotate_input(list, || trace_format::format_attribute(raw_attribute.type_, &value));

@@ -1,8 +1,12 @@
-//! How the drop-in for SoftHSM2 describes itself. PKCS#11 URIs contain most of these fields, so they are SoftHSM2's.
+//! Where the drop-in answers as SoftHSM2 does: the fields that PKCS#11 URIs contain, and some result codes and templates.
 
 use super::memory::pad_with_spaces;
 use cryptoki_sys::*;
-use strongroom_model::config::DropInSlot;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::config::{DropInSlot, is_drop_in};
+use strongroom_model::mechanism::{self, Mechanism};
+use strongroom_model::object::{Template, Value};
+use strongroom_softhsm2::curves;
 
 const MANUFACTURER: &str = "SoftHSM project";
 const VERSION: CK_VERSION = CK_VERSION { major: 2, minor: 6 };
@@ -31,4 +35,49 @@ pub(crate) fn adapt_token_info(info: &mut CK_TOKEN_INFO, slot: &DropInSlot) {
     if info.flags & CKF_TOKEN_INITIALIZED == 0 {
         info.flags |= CKF_SO_PIN_LOCKED | CKF_SO_PIN_TO_BE_CHANGED;
     }
+}
+
+/// Returns the result code of a function that has failed.
+pub(crate) fn choose_code(function: &str, error: Error) -> CK_RV {
+    match (function, error) {
+        _ if !is_drop_in() => error.code(),
+        ("C_Logout", Error::UserNotLoggedIn) => CKR_OK,
+        ("C_SetPIN", Error::UserPinNotInitialized) => CKR_PIN_INCORRECT,
+        ("C_DeriveKey", Error::DataLenRange) => {
+            Error::FunctionFailed.because("the derived value is shorter than the key").code()
+        }
+        _ => error.code(),
+    }
+}
+
+pub(crate) fn adapt_template(mut template: Template) -> Template {
+    if is_drop_in() && curves::names_montgomery_curve(&template) {
+        curves::use_montgomery_type(&mut template);
+    }
+    template
+}
+
+pub(crate) fn adapt_key_pair(
+    row: &'static Mechanism,
+    public: &mut Template,
+    private: &mut Template,
+) -> Result<&'static Mechanism> {
+    if !(is_drop_in() && row.id == CKM_EC_EDWARDS_KEY_PAIR_GEN && curves::names_montgomery_curve(public)) {
+        return Ok(row);
+    }
+    [public, private].into_iter().for_each(curves::use_montgomery_type);
+    mechanism::find(CKM_EC_MONTGOMERY_KEY_PAIR_GEN)
+}
+
+/// SoftHSM2's ECDH takes a length of 0 for none, and then gives an AES key the greatest.
+pub(crate) fn adapt_derived_key(row: &Mechanism, mut template: Template) -> Template {
+    if row.id == CKM_ECDH1_DERIVE && is_drop_in() {
+        template.retain(|entry| *entry != (CKA_VALUE_LEN, Value::Ulong(0)));
+        if template.contains(&(CKA_KEY_TYPE, Value::Ulong(CKK_AES)))
+            && template.iter().all(|(kind, _)| *kind != CKA_VALUE_LEN)
+        {
+            template.push((CKA_VALUE_LEN, Value::Ulong(32)));
+        }
+    }
+    template
 }

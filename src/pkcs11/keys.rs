@@ -39,8 +39,9 @@ c_functions! {
     ) |library| {
         let (phPublicKey, phPrivateKey) = (require_non_null(phPublicKey)?, require_non_null(phPrivateKey)?);
         let (row, params) = read_mechanism(pMechanism)?;
-        let public = read_template(pPublicTemplate, ulPublicCount, TemplatePurpose::Object)?;
-        let private = read_template(pPrivateTemplate, ulPrivateCount, TemplatePurpose::Object)?;
+        let mut public = read_template(pPublicTemplate, ulPublicCount, TemplatePurpose::Object)?;
+        let mut private = read_template(pPrivateTemplate, ulPrivateCount, TemplatePurpose::Object)?;
+        let row = super::drop_in::adapt_key_pair(row, &mut public, &mut private)?;
         let (public, private) = library.generate_key_pair(hSession, row, params, public, private)?;
         write(phPublicKey, public)?;
         write(phPrivateKey, private)
@@ -186,6 +187,7 @@ c_functions! {
         let one = !matches!(mechanism.params, ParamShape::TlsKeys | ParamShape::TlsSafeKeys);
         let phKey = if one { require_non_null(phKey)? } else { phKey };
         let template = read_template(pTemplate, ulCount, TemplatePurpose::Object)?;
+        let template = super::drop_in::adapt_derived_key(mechanism, template);
         let (new, mut offending) = (NewKeyRequest { mechanism, params, template }, None);
         match library.derive_key(hSession, new, hBaseKey, &mut offending) {
             Ok(derived) => {

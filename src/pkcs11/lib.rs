@@ -49,7 +49,7 @@ fn catch_to_rv(name: &str, f: impl FnOnce() -> Result<()>) -> CK_RV {
         Ok(Ok(())) => CKR_OK,
         Ok(Err(error)) => {
             log::debug!("{name}: {}", error.name());
-            error.code()
+            drop_in::choose_code(name, error)
         }
         Err(panic) => {
             // The panic's value is not dropped: its destructor could panic again.

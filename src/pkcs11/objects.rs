@@ -14,7 +14,8 @@ c_functions! {
         phObject: *mut CK_OBJECT_HANDLE,
     ) |library| {
         let phObject = require_non_null(phObject)?;
-        write(phObject, library.create_object(hSession, read_template(pTemplate, ulCount, TemplatePurpose::Object)?)?)
+        let template = super::drop_in::adapt_template(read_template(pTemplate, ulCount, TemplatePurpose::Object)?);
+        write(phObject, library.create_object(hSession, template)?)
     }
 
     fn C_CopyObject(

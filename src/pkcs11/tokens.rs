@@ -125,9 +125,9 @@ c_functions! {
         pNewPin: *mut CK_UTF8CHAR,
         ulNewLen: CK_ULONG,
     ) |library| {
-        library.set_pin(hSession, &read_pin(pOldPin, ulOldLen)?, &read_pin(pNewPin, ulNewLen)?).map_err(|error| match error {
-            Error::UserPinNotInitialized if is_drop_in() => Error::PinIncorrect,
-            _ => error,
-        })
+        if is_drop_in() && !drop_in_slots::PIN_LENGTHS.contains(&(ulNewLen as usize)) {
+            return Err(Error::PinLenRange);
+        }
+        library.set_pin(hSession, &read_pin(pOldPin, ulOldLen)?, &read_pin(pNewPin, ulNewLen)?)
     }
 }

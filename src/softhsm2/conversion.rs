@@ -58,10 +58,12 @@ impl<'a> TokenConversion<'a> {
         }
         let name =
             Id::from_bytes(&[&Id::random()?.0[..8], &from_hex(&old.serial).unwrap_or_default()].concat())?;
-        let draft = DraftDirectory::create(parent, name).map_err(|error| {
-            failure!("No token can be created in {}: {error}.", parent.display())
-                .hint("run this as an account that can write there.")
-        })?;
+        let draft = directory::remove_drafts(parent, &old.serial)
+            .and_then(|()| DraftDirectory::create(parent, name))
+            .map_err(|error| {
+                failure!("No token can be created in {}: {error}.", parent.display())
+                    .hint("run this as an account that can write there.")
+            })?;
         Ok(TokenConversion { old, kept_as, draft, files_before: list_change_times(old)?, _lock: lock })
     }
 

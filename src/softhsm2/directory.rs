@@ -84,11 +84,31 @@ pub fn slot_number(serial: &str) -> u64 {
     u64::from_str_radix(serial, 16).unwrap_or_default() & 0x7fff_ffff
 }
 
-/// Fails before it deletes a file if the directory itself could not be removed.
+/// Fails before it deletes a file if the directory itself could not be removed. Subdirectories stay: they have backups.
 pub fn remove_token(directory: &Path) -> io::Result<()> {
     accessat(CWD, parent_directory(directory), Access::WRITE_OK, AtFlags::EACCESS)?;
     fs::remove_file(directory.join(TOKEN_FILE))?;
-    fs::remove_dir_all(directory)
+    let mut is_empty = true;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        match entry.file_type()?.is_dir() {
+            true => is_empty = false,
+            false => fs::remove_file(entry.path())?,
+        }
+    }
+    if is_empty { fs::remove_dir(directory) } else { Ok(()) }
+}
+
+/// Removes what interrupted conversions of this token have left, which has its keys.
+pub(crate) fn remove_drafts(token_directory: &Path, serial: &str) -> io::Result<()> {
+    for entry in fs::read_dir(token_directory)? {
+        let entry = entry?;
+        let name = entry.file_name().as_bytes().strip_prefix(DRAFT_PREFIX.as_bytes()).and_then(Id::parse);
+        if name.is_some_and(|name| serial_of(name) == serial) {
+            fs::remove_dir_all(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// The private directory of a token that is being made. It is removed on drop, unless it was published.

@@ -5,6 +5,7 @@
 
 pub mod configuration;
 pub mod conversion;
+pub mod curves;
 pub mod directory;
 pub mod mark;
 pub mod reader;

@@ -166,6 +166,11 @@ impl OldToken {
                     Err(format!("{mismatch}; if you know that it is sound, add --unchecked {}", file.name));
             }
         }
+        // A certificate that is stored after its key may get that key's id in place of its own.
+        let is_certificate = |file: &ObjectFile| {
+            file.object.as_ref().is_ok_and(|object| object.validated.class() == cryptoki_sys::CKO_CERTIFICATE)
+        };
+        files.sort_by_cached_key(|file| (!is_certificate(file), file.description.clone()));
         Ok(files)
     }
 }

@@ -12,6 +12,8 @@ use strongroom_session::Library;
 use strongroom_store::report_setup_error;
 use strongroom_token::{MAX_PIN_LENGTH, Token};
 
+pub const PIN_LENGTHS: std::ops::RangeInclusive<usize> = 4..=MAX_PIN_LENGTH;
+
 /// Implements C_Initialize. A forked child keeps its parent's slots only if it can read no configuration.
 pub fn initialize() -> Result<()> {
     let load = || {
@@ -87,7 +89,7 @@ pub fn list(library: &Library, is_length_query: bool) -> Vec<u64> {
 /// number until C_Finalize.
 pub fn init_token(library: &Library, id: u64, pin: &[u8], label: &str) -> Result<()> {
     let slot = library.token(id)?.config();
-    if !(slot.min_pin_length..=MAX_PIN_LENGTH).contains(&pin.len()) && library.token_info(id)?.1.all == 0 {
+    if !PIN_LENGTHS.contains(&pin.len()) && library.token_info(id)?.1.all == 0 {
         return Err(Error::PinIncorrect.because("a PIN has 4 to 255 bytes"));
     }
     if !is_spare(slot) {

@@ -5,7 +5,7 @@ use super::connection::{
 };
 use super::library_claim::LibraryClaim;
 use super::location::{self, FileId, file_id};
-use super::new_file::{create_directory, create_file};
+use super::new_file::{EmptyWalGuard, create_directory, create_file};
 use super::reader::{self, ReadConnection, TokenFilesSnapshot, write_access_error};
 use super::reserve::DiskReserve;
 use super::temp_file::check_no_leftover_wal;
@@ -45,6 +45,8 @@ pub(crate) struct Connector {
     /// This library's claim on the token file. It prevents a second copy of the library, loaded into the same process,
     /// from opening the file.
     claim: LibraryClaim,
+    /// Dropped after the claim, whose end removes the WAL.
+    _empty_wal: Option<EmptyWalGuard>,
 }
 
 impl Connector {
@@ -52,7 +54,7 @@ impl Connector {
     /// `TokenNotRecognized` if the file is not a token file or has a newer format.
     pub(crate) fn open(config: &SlotConfig) -> Result<(Connector, ReadConnection)> {
         location::check_location_is_safe(config)?;
-        let mut connector = Connector::for_path(&config.path);
+        let mut connector = Connector::for_slot(config);
         for _ in 0..MAX_OPEN_ATTEMPTS {
             let reader = connector.reader().map_err(|error| match error {
                 Error::TokenNotRecognized | Error::DeviceRemoved => error,
@@ -115,13 +117,15 @@ impl Connector {
             leftover.push(suffix);
             let _ = fs::remove_file(leftover);
         }
-        result.map(|()| Connector { file: file_id(path).ok(), ..Connector::for_path(path) })
+        result.map(|()| Connector { file: file_id(path).ok(), ..Connector::for_slot(config) })
     }
 
-    fn for_path(path: &Path) -> Connector {
+    fn for_slot(config: &SlotConfig) -> Connector {
+        let path = &config.path;
         let resolved_path = strongroom_base::real_path::real_path(path).unwrap_or_else(|_| path.to_owned());
         let (is_reader_read_only, write_denied) = (AtomicBool::new(false), AtomicBool::new(false));
         Connector {
+            _empty_wal: config.drop_in.as_ref().map(|_| EmptyWalGuard { token: resolved_path.clone() }),
             path: path.to_owned(),
             resolved_path,
             file: None,

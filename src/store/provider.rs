@@ -7,7 +7,7 @@
 //! [`load_key_material`] and to [`SealProvider::derive_key`], and an option to `config`.
 
 use super::connection::io_error;
-use super::new_file::create_directory;
+use super::new_file::{copy_owner, create_directory};
 use crate::Draft;
 use std::fs;
 use std::io::Write;
@@ -122,7 +122,9 @@ pub(crate) fn load_or_create_material(config: &SealConfig) -> Result<Secret> {
     if let SealConfig::KeyFile(path) | SealConfig::DropInKeyFile(path) = config
         && !path.exists()
     {
-        create_key_file(path)?;
+        // If root restores a token of the drop-in, its program must still find it.
+        let directory = path.ancestors().find(|directory| directory.is_dir());
+        create_key_file(path, directory.filter(|_| matches!(config, SealConfig::DropInKeyFile(_))))?;
     }
     load_key_material(config)
 }
@@ -212,21 +214,22 @@ fn format_key_file(key: &Secret) -> Secret {
     text
 }
 
-fn create_key_file(path: &Path) -> Result<()> {
+fn create_key_file(path: &Path, owner_from: Option<&Path>) -> Result<()> {
     if let Some(directory) = path.parent() {
-        create_directory(directory, None)?;
+        create_directory(directory, owner_from)?;
     }
     let text = format_key_file(&Secret::random(32)?);
     // Create the file atomically. If another process is creating it too, the first one wins.
     let draft = Draft::beside(path);
-    match write_temp_file(&draft.0, &text).and_then(|()| draft.link(path)) {
+    match write_temp_file(&draft.0, &text, owner_from).and_then(|()| draft.link(path)) {
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
         other => other.map_err(|e| io_error(path, &e)),
     }
 }
 
-fn write_temp_file(temp_path: &Path, text: &[u8]) -> std::io::Result<()> {
+fn write_temp_file(temp_path: &Path, text: &[u8], owner_from: Option<&Path>) -> std::io::Result<()> {
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(temp_path)?;
+    copy_owner(&file, owner_from);
     file.write_all(text)?;
     file.sync_all()
 }
@@ -272,7 +275,7 @@ impl StagedSealKey {
     /// Writes the temporary file, with the same owner, group and mode as the file that it replaces.
     fn write_staged_file(&self, text: &[u8]) -> std::io::Result<()> {
         let existing = fs::metadata(&self.target)?;
-        write_temp_file(&self.draft.0, text)?;
+        write_temp_file(&self.draft.0, text, None)?;
         let made = fs::metadata(&self.draft.0)?;
         if (made.uid(), made.gid()) != (existing.uid(), existing.gid()) {
             chown(&self.draft.0, Some(existing.uid()), Some(existing.gid()))?;

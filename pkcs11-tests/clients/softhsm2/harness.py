@@ -108,7 +108,7 @@ class Product:
         info = c.create_string_buffer(208)
         self.call("GetTokenInfo", slot, info)
         return {"label": info[:32], "product": info[32:80], "serial": info[80:96].decode(),
-                "flags": hex(ULONG.from_buffer(info, 96).value), "pin lengths": info[136:152], "versions": info[184:188]}
+                "flags": ULONG.from_buffer(info, 96).value, "pin lengths": info[136:152], "versions": info[184:188]}
 
     def open(self, slot, user=None, pin=PIN):
         self.session = self.make("OpenSession", slot, CK["CKF_SERIAL_SESSION"] | CK["CKF_RW_SESSION"], None, None)

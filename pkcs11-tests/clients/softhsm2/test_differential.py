@@ -4,7 +4,7 @@ import random
 import re
 from collections import Counter
 
-from harness import DROP_IN, PIN, REAL, SO_PIN, Case, outcome
+from harness import CK, DROP_IN, P256, PIN, REAL, SO_PIN, Case, outcome
 
 SEED = int(os.environ.get("SEED", "1"))
 LABELS = ["a", "b", "'two words'", "x" * 32]
@@ -67,6 +67,11 @@ class Observer:
         def initialize():
             product.call("InitToken", slot, pin, len(pin), f"token {index}".encode().ljust(32))
 
+        def describe():
+            # The lockout counts fewer attempts than SoftHSM2 does: not those with the previous PIN, for example.
+            info = product.token_info(slot)
+            return info | {"flags": hex(info["flags"] & ~CK["CKF_USER_PIN_COUNT_LOW"] & ~CK["CKF_SO_PIN_COUNT_LOW"])}
+
         def list_slots():
             *tokens, spare = product.slots()
             return tokens == sorted(tokens), sorted(map(self.normalize, tokens)), spare
@@ -75,11 +80,12 @@ class Observer:
             "restart": product.start,
             "list": list_slots,
             "count": lambda: len(listed),
-            "info": lambda: product.token_info(slot),
+            "info": describe,
             "initialize": initialize,
             "initialize with a session": lambda: in_session(None, pin, initialize),
             "init pin": lambda: in_session("CKU_SO", SO_PIN, lambda: product.call("InitPIN", product.session, pin, len(pin))),
             "set pin": lambda: in_session(None, pin, lambda: product.call("SetPIN", product.session, PIN, 4, pin, len(pin))),
+            "log out": lambda: in_session(None, pin, lambda: product.call("Logout", product.session)),
             "store": lambda: in_session("CKU_USER", pin, lambda: product.create("DATA", token=True) and len(product.find())),
         }[name]))
 
@@ -120,9 +126,31 @@ class Differential(Case):
             self.assertEqual(ours.contents(), real.contents())
         self.assertTrue(all(successes[action] for action in ["--ini", "--imp", "--del", "--sho"]), successes)
 
+    def test_a_wrong_pin_shows_until_the_right_one(self):
+        for product in (self.product(REAL), self.product(DROP_IN)):
+            product.make_token()
+            product.start()
+            for pin, flags in [(b"user:1234", 0x1042D), (PIN, 0x42D)]:
+                outcome(product.open, product.slots()[0], "CKU_USER", pin)
+                self.assertEqual(product.token_info(product.slots()[0])["flags"], flags)
+
+    def test_keys_from_short_templates(self):
+        point, results = None, []
+        for product in (self.product(REAL), self.product(DROP_IN)):
+            product.make_token()
+            product.log_in()
+            public, private = product.generate_pair("EC", {"ec_params": P256, "wrap": True}, token=True)
+            point = point or product.read(public, "ec_point")[2:]
+            key = product.create("PRIVATE_KEY", key_type="CKK_EC", ec_params=P256, value=b"k" * 32, derive=True)
+            derived = [product.agree(key, point, key_type=kind, extractable=True, **length) for kind in ("CKK_AES", "CKK_GENERIC_SECRET")
+                       for length in ({}, {"value_len": 0}, {"value_len": 16})]
+            results.append([outcome(product.read, one, name) for one in (private, *derived) for name in ("id", "sign", "value")])
+        self.assertEqual(*results)
+
     def test_slot_and_token_calls(self):
         rng = random.Random(SEED)
-        calls = ["restart", "list", "count", "info", "info", "initialize", "initialize with a session", "init pin", "set pin", "store"]
+        calls = ["restart", "list", "count", "info", "info", "initialize", "initialize with a session", "init pin", "set pin",
+                 "log out", "store"]
         for _ in range(4):
             real, ours = self.observers()
             real.product.start()

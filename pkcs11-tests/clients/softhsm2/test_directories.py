@@ -63,6 +63,15 @@ class Directories(Case):
         self.sh("chmod -R go= tokens; strongroom --config own.toml key list; rm -r tokens/*")
         self.assertEqual(self.sh("softhsm2-util --show-slots | grep ^Slot"), "Slot 0\n")
 
+    def test_a_saved_copy_overwrites_what_a_killed_program_has_left(self):
+        self.ours.make_token()
+        self.sh(f"{GENERATE}; cp -r tokens saved; for _ in $(seq 12); do {GENERATE}; done")
+        if (child := os.fork()) == 0:
+            outcome(self.ours.log_in)
+            os._exit(0)
+        os.waitpid(child, 0)
+        self.sh(f"test -s tokens/*/token.db-wal; cp -r saved/* tokens; {SIGN}; strongroom --softhsm2-token one verify")
+
     def test_another_owner_and_a_read_only_directory(self):
         self.ours.make_token()
         self.sh(f"{GENERATE}; cp -r {DROP_IN}/* .; chmod -R a+rX .")
@@ -94,8 +103,10 @@ class Directories(Case):
         self.assertIn("CKR_PIN_LOCKED", self.sh(f"for n in 1 2 3 4 5; do {TOOL}$n -O || true; done; {SIGN}", fails=True))
         self.sh(f"""strongroom --softhsm2-token one user unlock user; echo a long phrase >phrase
             strongroom --softhsm2-token one backup create --out saved --passphrase-file phrase; rm -r {token}
+            test $(id -u) != 0 || chown 12 tokens
             strongroom --softhsm2-token {token} backup restore saved --passphrase-file phrase; {SIGN}""")
         self.assertEqual(self.sh("softhsm2-util --show-slots"), listing)
+        self.assertEqual({path.stat().st_uid for path in token.iterdir()}, {self.ours.tokens.stat().st_uid})
         self.assertIn("[[slot]]", self.sh("strongroom --softhsm2-token one serve --socket socket", fails=True))
 
     def test_a_thousand_tokens_need_few_descriptors(self):

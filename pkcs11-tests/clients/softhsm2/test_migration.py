@@ -30,7 +30,7 @@ CLIENTS = f"""
 """
 KEPT = ["class", "label", "id", "key_type", "private", "sensitive", "extractable", "modifiable", "copyable", "destroyable", "sign",
         "sign_recover", "verify", "encrypt", "decrypt", "wrap", "unwrap", "derive", "allowed_mechanisms", "always_authenticate",
-        "wrap_with_trusted", "end_date", "subject", "application", "value", "modulus", "ec_params"]
+        "wrap_with_trusted", "subject", "application", "value", "modulus", "ec_params"]
 OPERATIONS = {"CKK_RSA": ("Sign", "SHA256_RSA_PKCS"), "CKK_EC_EDWARDS": ("Sign", "EDDSA"), "CKK_AES": ("Encrypt", "AES_ECB"),
               "CKK_GENERIC_SECRET": ("Sign", "SHA256_HMAC")}
 
@@ -94,6 +94,8 @@ class Migration(Case):
         self.assertEqual(describe(self.ours), expected)
         self.sh(f'sed -i "s|library=.*|library=$MODULE|" java.cfg; {KEYTOOL} -certreq -alias java | openssl req -verify 2>&1 | grep OK')
         self.ours.log_in()
+        # SoftHSM2 cannot read back the date of a private object.
+        self.assertEqual(len(self.ours.find(end_date=b"20990101")), 1)
         for history in ["local", "always_sensitive", "never_extractable", "trusted"]:
             self.assertEqual(self.ours.find(**{history: True}), [])
 
@@ -111,6 +113,24 @@ class Migration(Case):
         self.ours.log_in()
         self.assertEqual(len(self.ours.find(wrap_template=nested)), 1)
         self.assertEqual(self.ours.read(self.ours.agree(*self.ours.find(CLASS="CKO_PRIVATE_KEY"), point, **readable), "value"), secret)
+        self.ours.generate_pair("EC_EDWARDS", {"ec_params": b"\x13\x0acurve25519"}, key_type="CKK_EC_EDWARDS")
+
+    def test_explicit_parameters_of_named_curves(self):
+        self.real.log_in()
+        names = ["P-224", "P-256", "P-384", "P-521", "secp256k1", *(f"brainpoolP{bits}r1" for bits in (256, 320, 384, 512))]
+        encode_curve = "openssl ecparam -name {} -param_enc explicit -outform DER | od -An -vtx1"
+        curves = [bytes.fromhex(self.sh(encode_curve.format(name))) for name in names]
+        signatures = [self.real.use("Sign", self.real.generate_pair("EC", {"ec_params": curve}, token=True, id=curve[-16:])[1], "ECDSA")
+                      for curve in curves]
+        self.sh(f"{IMPORT}; {CONVERT}")
+        for product in (self.ours, self.ordinary):
+            product.log_in()
+            for curve, signature in zip(curves, signatures, strict=True):
+                product.call("VerifyInit", product.session, mechanism("ECDSA"), *product.find(id=curve[-16:], verify=True))
+                product.call("Verify", product.session, b"d" * 32, 32, signature, len(signature))
+        other_generator = curves[1][:-45] + b"x" + curves[1][-44:]
+        for product, curve in [(self.ordinary, curves[1]), (self.ours, other_generator)]:
+            self.assertEqual(outcome(product.generate_pair, "EC", {"ec_params": curve}), "DOMAIN_PARAMS_INVALID")
 
     def test_a_key_that_is_cut_anywhere_is_refused(self):
         self.real.sh(f"{TOOL} --keygen --key-type AES:16 --private")
@@ -144,10 +164,16 @@ class Migration(Case):
             self.assertIn(cause, self.sh(line, fails=True))
             self.sh("diff -r before tokens")
         self.ours.configure("strongroom.allow.triple_des = true")
+        self.sh(f"mkdir tokens/.strongroom-{self.token.name}")  # An interrupted run has left it.
         self.assertIn(f"Left out: {weak}", self.sh(f"{CONVERT} --leave-out {weak} --keep-in old; diff -r before old"))
         self.assertEqual(*(self.sh(f"find {name} -printf '%y %m %U %G\\n' | sort -u") for name in ("before", "tokens")))
         shutil.copytree(self.real.home / "old" / self.token.name, self.token)
         self.assertIn("converted already", self.sh(CONVERT, fails=True))
+
+    def test_a_second_run_revives_no_suspended_key(self):
+        self.real.sh(f"{TOOL} --keygen --key-type AES:16 --private --label key")
+        self.sh(f"{IMPORT}; strongroom key set-attribute key --name label --value stolen; strongroom key suspend stolen")
+        self.assertIn("suspended key stolen", self.sh(IMPORT, fails=True))
 
     def test_the_sqlite_back_end_is_named(self):
         (self.token / "token.object").rename(self.token / "sqlite3.db")

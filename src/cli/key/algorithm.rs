@@ -24,7 +24,7 @@ pub(crate) fn name<'a>(attribute: impl Fn(AttributeType) -> Option<&'a Value>) -
             let first = modulus.iter().position(|byte| *byte != 0)?;
             format!("RSA-{}", (modulus.len() - first) * 8 - modulus[first].leading_zeros() as usize)
         }
-        CKK_EC => curve_name(Curve::from_params(bytes(CKA_EC_PARAMS)?)?).into(),
+        CKK_EC => curve_name(Curve::from_stored_params(bytes(CKA_EC_PARAMS)?)?).into(),
         CKK_EC_EDWARDS => match Edwards::from_params(bytes(CKA_EC_PARAMS)?)? {
             Edwards::Ed25519 => "Ed25519".into(),
             Edwards::Ed448 => "Ed448".into(),

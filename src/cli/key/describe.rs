@@ -232,7 +232,7 @@ impl DescribedKey<'_> {
     }
 
     fn curve(&self) -> Option<Curve> {
-        Curve::from_params(&self.bytes(CKA_EC_PARAMS))
+        Curve::from_stored_params(&self.bytes(CKA_EC_PARAMS))
     }
 
     fn key_type(&self) -> String {

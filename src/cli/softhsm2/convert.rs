@@ -77,6 +77,12 @@ impl Run for ConvertTokens {
             "SoftHSM2 no longer finds these tokens. Install the drop-in before you start their programs."
                 .into(),
         );
+        for other in directory::scan(parent_directory(&tokens[0].directory))?.unconverted {
+            queue_notice(format!(
+                "Warning: the drop-in does not start until {} is converted too.",
+                other.display()
+            ));
+        }
         Ok(Output::rows("tokens", rows))
     }
 }

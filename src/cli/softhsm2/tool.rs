@@ -135,7 +135,7 @@ fn take_only<T>(mut found: Vec<T>, selection: &str) -> Result<T, Failure> {
 
 /// Prompts for a PIN that is missing or has a wrong length; twice, if it is a new one.
 pub(super) fn read_pin(options: &ToolOptions, option: &str, is_new: bool) -> Result<Secret, Failure> {
-    let fits = |pin: &Secret| (4..=255).contains(&pin.len());
+    let fits = |pin: &Secret| slots::PIN_LENGTHS.contains(&pin.len());
     if let Some(pin) = options.get(option).map(|pin| Secret::from(pin.as_bytes())).filter(fits) {
         return Ok(pin);
     }
@@ -200,6 +200,9 @@ fn delete_token(options: &ToolOptions) -> Result<(), Failure> {
     let path = take_only(found, selection)?;
     strongroom_softhsm2::directory::remove_token(&path)
         .map_err(|error| failure!("{} cannot be deleted: {error}.", path.display()))?;
+    if path.exists() {
+        print_stderr(format_args!("{NAME}: the token's backups and other subdirectories are kept.\n"));
+    }
     say(format_args!("The token ({}) has been deleted.", path.display()));
     Ok(())
 }

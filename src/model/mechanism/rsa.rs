@@ -70,6 +70,11 @@ fn start_private_operation(
     )))
 }
 
+fn sign_raw(key: &rsa::PrivateKey, data: &[u8], out: &mut [u8]) -> Result<()> {
+    key.raw(&pad_left(data, key.length())?, out)
+        .map_err(|error| error.because("raw RSA signs a number above 0 and below the modulus"))
+}
+
 /// Starts a public-key encryption, whose output is as long as the modulus.
 fn start_public_operation(
     key: Arc<Key>,
@@ -309,7 +314,7 @@ const BASIC_MECHANISM_GROUPS: [[Mechanism; 1]; 7] = [
         wrap_needs: AllowSwitch::UnauthenticatedWrap,
         unwrap_needs: AllowSwitch::UnauthenticatedWrap)],
     [row!(CKM_RSA_X_509, ParamShape::None, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, false,
-        sign: |key, _| start_private_operation(key, |key, data, out| key.raw(&pad_left(data, key.length())?, out)),
+        sign: |key, _| start_private_operation(key, sign_raw),
         verify: start_raw_verify,
         recover: |key, _| start_verify_recover(key, 0, recover_raw_signature_data),
         cipher: start_raw_cipher)],

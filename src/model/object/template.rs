@@ -16,10 +16,11 @@ use super::{
     AttributeEntry, AttributeType, Object, Template, Value, attribute, certificate, check_value, closed,
     trust, validity, version,
 };
+use crate::config::is_drop_in;
 use cache::{CacheKey, CreationContext};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::{Hash, Secret, pkcs8};
+use strongroom_crypto::{Curve, Hash, Secret, pkcs8};
 
 /// How an object is created. This determines CKA_LOCAL, CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE, and which
 /// attributes the template must and must not have.
@@ -163,7 +164,7 @@ fn set_default_key_id(object: &mut Object) {
         matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY) && object.is_token();
     if is_asymmetric_token_key
         && object.bytes(CKA_ID).is_empty()
-        && !crate::config::is_drop_in()
+        && !is_drop_in()
         && let Some(bits) = pkcs8::public_bits(object.bytes(CKA_PUBLIC_KEY_INFO))
     {
         object.set(CKA_ID, Value::Bytes(Hash::Sha1.digest(bits)));
@@ -262,6 +263,14 @@ impl ObjectBuilder {
             return Ok(());
         }
         validity::validate_dates(object)?;
+        // The other hosts of a cluster may have a release that cannot use such a key.
+        if object.key_type() == Some(CKK_EC)
+            && !is_drop_in()
+            && Curve::from_explicit_params(object.bytes(CKA_EC_PARAMS)).is_some()
+        {
+            return Err(Error::DomainParamsInvalid
+                .because("CKA_EC_PARAMS has to name its curve; explicit parameters are not supported"));
+        }
         // CKA_ALWAYS_AUTHENTICATE asks for the user's PIN at each use, so it is valid only for private objects, which
         // need a login.
         if object.flag(CKA_ALWAYS_AUTHENTICATE) && !object.is_private() {

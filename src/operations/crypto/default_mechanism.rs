@@ -131,7 +131,7 @@ pub(super) fn read_key_profile(session: &Session, key: u64) -> Result<KeyProfile
             Some(Value::Ulong(number)) => number,
             _ => CKK_VENDOR_DEFINED,
         },
-        curve: next().and_then(|params| Curve::from_params(params.bytes()?)),
+        curve: next().and_then(|params| Curve::from_stored_params(params.bytes()?)),
         allowed: match next() {
             Some(Value::Mechanisms(list)) => list,
             _ => Vec::new(),

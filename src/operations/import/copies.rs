@@ -13,10 +13,11 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_keyfile::validation::validate_public_key;
+use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
 use strongroom_model::object::source::ObjectSource;
 use strongroom_model::object::{Object, Template, Value, rules};
 use strongroom_model::x509::Certificate;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 /// A class, and the hash of each of its [`identifying_attributes`].
 type ContentKey = (u64, Vec<Vec<u8>>);
@@ -27,12 +28,17 @@ struct ObjectNames {
     id: Vec<u8>,
 }
 
+struct ExistingObject {
+    names: ObjectNames,
+    is_suspended: bool,
+}
+
 pub struct ObjectCopier<'a> {
     session: &'a Session,
     options: ImportSettings<'a>,
     is_dry_run: bool,
     /// The objects from before the import that no source has been matched with yet.
-    unmatched: HashMap<ContentKey, Vec<ObjectNames>>,
+    unmatched: HashMap<ContentKey, Vec<ExistingObject>>,
 }
 
 impl<'a> ObjectCopier<'a> {
@@ -40,13 +46,20 @@ impl<'a> ObjectCopier<'a> {
         let user = session.current_user()?.ok_or(Error::UserNotLoggedIn)?.name;
         let mut unmatched: HashMap<_, Vec<_>> = HashMap::new();
         for class in [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY, CKO_CERTIFICATE, CKO_DATA] {
-            let kinds =
-                [&[CKA_LABEL, CKA_ID], identifying_attributes(class), &ObjectSource::ATTRIBUTES].concat();
+            let kinds = [
+                &[CKA_LABEL, CKA_ID, CKA_STRONGROOM_SUSPENDED],
+                identifying_attributes(class),
+                &ObjectSource::ATTRIBUTES,
+            ]
+            .concat();
             let (rows, _) = session.list(search_template(class, &[]), kinds, usize::MAX)?;
             for row in rows.iter().filter(|row| ObjectSource::from_row(row).is_stored_by(&user)) {
-                let [label, id, content @ .., _, _] = &row[..] else { continue };
+                let [label, id, suspended, content @ .., _, _] = &row[..] else { continue };
                 let names = ObjectNames { label: to_bytes(label), id: to_bytes(id) };
-                unmatched.entry(build_content_key(class, content)).or_default().push(names);
+                unmatched
+                    .entry(build_content_key(class, content))
+                    .or_default()
+                    .push(ExistingObject { names, is_suspended: *suspended == Ok(Value::Bool(true)) });
             }
         }
         Ok(ObjectCopier { session, options, is_dry_run, unmatched })
@@ -67,6 +80,7 @@ impl<'a> ObjectCopier<'a> {
             }
             return Ok(ImportResult { present: true, ..existing });
         }
+        let notes = self.check_similar_keys(object)?;
         let mut template = template.clone();
         template.retain(|(kind, _)| ![CKA_LABEL, CKA_ID].contains(kind));
         template.push((CKA_LABEL, Value::Bytes(names.label.clone())));
@@ -84,7 +98,7 @@ impl<'a> ObjectCopier<'a> {
         for option in ["--attributes", "--share-with", "--approvers", "--needs"] {
             (self.options.note_option)(is_key, option, "no private or secret key was imported");
         }
-        Ok(ImportResult { created: vec![describe(object)], has_new_key: is_key, ..report(names) })
+        Ok(ImportResult { created: vec![describe(object)], has_new_key: is_key, notes, ..report(names) })
     }
 
     fn choose_names(&self, object: &Object) -> ObjectNames {
@@ -107,9 +121,7 @@ impl<'a> ObjectCopier<'a> {
     /// also have kept its id or the beginning of its label.
     fn take_match(&mut self, object: &Object, names: &ObjectNames) -> Option<ObjectNames> {
         let class = object.class();
-        let content: Vec<_> =
-            identifying_attributes(class).iter().map(|kind| rules::read(object, *kind)).collect();
-        let candidates = self.unmatched.get_mut(&build_content_key(class, &content))?;
+        let candidates = self.unmatched.get_mut(&content_key_of(object))?;
         let is_renamed = |stored: &ObjectNames| match class {
             CKO_SECRET_KEY => {
                 !names.id.is_empty() && stored.id == names.id
@@ -119,9 +131,26 @@ impl<'a> ObjectCopier<'a> {
         };
         let position = candidates
             .iter()
-            .position(|stored| stored == names)
-            .or_else(|| candidates.iter().position(is_renamed))?;
-        Some(candidates.swap_remove(position))
+            .position(|stored| stored.names == *names)
+            .or_else(|| candidates.iter().position(|stored| is_renamed(&stored.names)))?;
+        Some(candidates.swap_remove(position).names)
+    }
+
+    /// Warns of each secret key that may be this one under another name. A copy must not undo its suspension.
+    fn check_similar_keys(&self, object: &Object) -> Result<Vec<String>, Failure> {
+        let similar =
+            self.unmatched.get(&content_key_of(object)).filter(|_| object.class() == CKO_SECRET_KEY);
+        let check = |stored: &ExistingObject| {
+            let [label, own] = [&stored.names.label, object.bytes(CKA_LABEL)].map(String::from_utf8_lossy);
+            match stored.is_suspended {
+                true => Err(failure!("It has the check value of the suspended key {label}.")
+                    .hint("if it is another key, resume that one during the import.")),
+                false => Ok(format!(
+                    "Warning: {own} has the check value of {label}, and is probably the same key."
+                )),
+            }
+        };
+        similar.into_iter().flatten().map(check).collect()
     }
 }
 
@@ -136,6 +165,11 @@ fn identifying_attributes(class: u64) -> &'static [u64] {
 
 fn to_bytes(value: &Result<Value, Error>) -> Vec<u8> {
     value.as_ref().map(|value| value.with_c_bytes(<[u8]>::to_vec)).unwrap_or_default()
+}
+
+fn content_key_of(object: &Object) -> ContentKey {
+    let kinds = identifying_attributes(object.class());
+    build_content_key(object.class(), &Vec::from_iter(kinds.iter().map(|kind| rules::read(object, *kind))))
 }
 
 fn build_content_key(class: u64, values: &[Result<Value, Error>]) -> ContentKey {

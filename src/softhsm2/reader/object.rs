@@ -1,12 +1,13 @@
 //! Turns the attributes in one of SoftHSM2's files into a template for C_CreateObject.
 
 use super::format::{DAMAGED, StoredAttributes, StoredValue, decrypt};
+use crate::curves;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, with_quiet_reason};
 use strongroom_base::format::hex;
 use strongroom_base::text::printable;
-use strongroom_crypto::{Hash, Montgomery, Secret};
-use strongroom_model::config::AllowSwitch;
+use strongroom_crypto::{Hash, Secret};
+use strongroom_model::config::{AllowSwitch, is_drop_in};
 use strongroom_model::mechanism::import::validate_import;
 use strongroom_model::object::template::{CallerRole, ObjectBuilder, Origin, attribute_label};
 use strongroom_model::object::{Object, Template, Value, rules};
@@ -53,11 +54,11 @@ impl OldObject {
                 .extend(Some((kind, decode_value(kind, value, key)?)).filter(|(_, value)| !is_empty(value)));
         }
         let mut remarks = list_remarks(stored, class);
-        if key_type == Some(CKK_EC_EDWARDS)
-            && Montgomery::from_params(bytes_of(&template, CKA_EC_PARAMS)).is_some()
-        {
-            template.retain(|(kind, _)| *kind != CKA_KEY_TYPE);
-            template.push((CKA_KEY_TYPE, Value::Ulong(CKK_EC_MONTGOMERY)));
+        if !is_drop_in() && curves::use_curve_name(&mut template) {
+            remarks.push("now names its curve, and has no explicit parameters");
+        }
+        if curves::names_montgomery_curve(&template) {
+            curves::use_montgomery_type(&mut template);
             remarks.push("now has the standard's key type, CKK_EC_MONTGOMERY");
         }
         let validated = with_quiet_reason(|| validate(template.clone()))?;
@@ -144,6 +145,7 @@ fn open_bytes(bytes: &[u8], key: Option<&Secret>) -> Option<Secret> {
 }
 
 fn decode_value(kind: u64, value: &StoredValue, key: Option<&Secret>) -> Result<Value, String> {
+    let is_date = matches!(kind, CKA_START_DATE | CKA_END_DATE);
     Ok(match value {
         StoredValue::Flag(flag) => Value::Bool(*flag),
         StoredValue::Number(number) => Value::Ulong(*number),
@@ -153,8 +155,11 @@ fn decode_value(kind: u64, value: &StoredValue, key: Option<&Secret>) -> Result<
                 nested.values.iter().map(|(&kind, value)| Ok((kind, decode_value(kind, value, None)?)));
             Value::Template(entries.collect::<Result<_, String>>()?)
         }
+        StoredValue::Bytes(bytes) if is_date && bytes.iter().all(|byte| b"0 \0".contains(byte)) => {
+            Value::Date(None)
+        }
         StoredValue::Bytes(bytes) => {
-            let is_plain_date = matches!(kind, CKA_START_DATE | CKA_END_DATE) && bytes.len() == 8;
+            let is_plain_date = is_date && bytes.len() == 8;
             let plain = open_bytes(bytes, key.filter(|_| !is_plain_date)).ok_or_else(|| {
                 format!(
                     "{} cannot be decrypted: the file was altered, or is another token's",

@@ -76,7 +76,7 @@ impl Token {
             (None, None) => (self.config.default_user.clone(), None),
         };
         let prefix = [name.as_bytes(), b":"].concat();
-        let new = new.strip_prefix(&prefix[..]).unwrap_or(new);
+        let new = new.strip_prefix(&prefix[..]).filter(|_| self.config.drop_in.is_none()).unwrap_or(new);
         Ok((self.authenticate(role, user_id.as_deref(), old_password, None)?, new))
     }
 

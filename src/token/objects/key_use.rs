@@ -10,6 +10,7 @@ use rustix::time::{ClockId, clock_gettime};
 use std::ops::Deref;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
+use strongroom_model::config::is_drop_in;
 use strongroom_model::mechanism::approval::{ApprovalFailure, FipsService};
 use strongroom_model::mechanism::{Key, Mechanism, Params};
 use strongroom_model::object::template::attribute_label;
@@ -173,6 +174,11 @@ fn add_error_reason(error: Error, key: &Key, key_use: &KeyUse<'_>) -> Error {
         Error::KeyFunctionNotPermitted if version::is_retired(key.object()) => {
             error.because(format_args!("a newer version has replaced key {id}"))
         }
+        Error::KeyFunctionNotPermitted if is_drop_in() => error.because(format_args!(
+            "attribute {} of key {id} is false; unlike in SoftHSM2, a key does not get the usages for data, for unwrapping \
+             and for derivation together by default, unless the switches wrap_and_decrypt and loosening are on",
+            attribute_label(key_use.usage)
+        )),
         Error::KeyFunctionNotPermitted => {
             error.because(format_args!("attribute {} of key {id} is false", attribute_label(key_use.usage)))
         }

@@ -77,7 +77,7 @@ impl Token {
         self.index.write().reserve(objects.len())?;
         let mut new_objects = Vec::new();
         for mut object in objects {
-            if object.is_token() && object.class() == CKO_CERTIFICATE {
+            if object.is_token() && object.class() == CKO_CERTIFICATE && self.config.drop_in.is_none() {
                 self.assign_certificate_id(access, &mut object)?;
             }
             let (id, sharing_changes) = self.assign_new_id(access, &mut object)?;
