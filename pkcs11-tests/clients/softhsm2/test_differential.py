@@ -4,7 +4,7 @@ import random
 import re
 from collections import Counter
 
-from harness import CK, DROP_IN, P256, PIN, REAL, SO_PIN, Case, outcome
+from harness import DROP_IN, P256, PIN, REAL, SO_PIN, Case, outcome
 
 SEED = int(os.environ.get("SEED", "1"))
 LABELS = ["a", "b", "'two words'", "x" * 32]
@@ -67,11 +67,6 @@ class Observer:
         def initialize():
             product.call("InitToken", slot, pin, len(pin), f"token {index}".encode().ljust(32))
 
-        def describe():
-            # The lockout counts fewer attempts than SoftHSM2 does: not those with the previous PIN, for example.
-            info = product.token_info(slot)
-            return info | {"flags": hex(info["flags"] & ~CK["CKF_USER_PIN_COUNT_LOW"] & ~CK["CKF_SO_PIN_COUNT_LOW"])}
-
         def list_slots():
             *tokens, spare = product.slots()
             return tokens == sorted(tokens), sorted(map(self.normalize, tokens)), spare
@@ -80,7 +75,7 @@ class Observer:
             "restart": product.start,
             "list": list_slots,
             "count": lambda: len(listed),
-            "info": describe,
+            "info": lambda: product.token_info(slot),
             "initialize": initialize,
             "initialize with a session": lambda: in_session(None, pin, initialize),
             "init pin": lambda: in_session("CKU_SO", SO_PIN, lambda: product.call("InitPIN", product.session, pin, len(pin))),

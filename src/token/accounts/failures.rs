@@ -167,7 +167,7 @@ impl Token {
         if user.kdf_params.second_factor.is_some() && Credential::parse(pin).factor.is_none() {
             return Ok(());
         }
-        let name = pin.iter().position(|byte| *byte == b':').map(|colon| &pin[..colon]);
+        let name = self.split_at_colon(pin).map(|(name, _)| name);
         let name = name.and_then(|name| std::str::from_utf8(name).ok());
         let Some(name) = name.filter(|name| validate_user_name(name).is_ok()) else { return Ok(()) };
         let (source, max_failures) =

@@ -47,10 +47,9 @@ enum PasswordVerdict {
 
 impl Token {
     /// Splits a PIN of the form `user:password`. If the prefix is not the name of an existing user, the whole PIN is
-    /// the password. It always is in the drop-in, whose PINs were chosen for SoftHSM2.
+    /// the password.
     pub(crate) fn split_pin<'a>(&self, store: &Store, pin: &'a [u8]) -> Result<(Option<User>, &'a [u8])> {
-        let colon = pin.iter().position(|byte| *byte == b':').filter(|_| self.config.drop_in.is_none());
-        let Some((name, password)) = colon.map(|at| (&pin[..at], &pin[at + 1..])) else {
+        let Some((name, password)) = self.split_at_colon(pin) else {
             return Ok((None, pin));
         };
         let Ok(name) = std::str::from_utf8(name) else { return Ok((None, pin)) };
@@ -58,6 +57,18 @@ impl Token {
             Some(user) => (Some(user), password),
             None => (None, pin),
         })
+    }
+
+    /// A PIN of the drop-in never names a user, because it was chosen for SoftHSM2.
+    pub(super) fn split_at_colon<'a>(&self, pin: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+        let colon = pin.iter().position(|byte| *byte == b':').filter(|_| self.config.drop_in.is_none())?;
+        Some((&pin[..colon], &pin[colon + 1..]))
+    }
+
+    pub(super) fn strip_user_name<'a>(&self, pin: &'a [u8], user: &str) -> &'a [u8] {
+        self.split_at_colon(pin)
+            .filter(|(name, _)| *name == user.as_bytes())
+            .map_or(pin, |(_, password)| password)
     }
 
     /// Like [`Token::split_pin`], for authentication. A user who is not on the calling client's allowlist is treated as
@@ -203,10 +214,9 @@ impl Token {
     /// Implements C_Login(CKU_CONTEXT_SPECIFIC) by verifying the logged-in user's password again. Fails with
     /// `PinLocked` if the user is locked, including when this attempt causes the lockout.
     pub fn reauthenticate(&self, login: &Login, pin: &[u8]) -> Result<()> {
-        let prefix = [login.name.as_bytes(), b":"].concat();
         let store = self.store()?;
         let user = store.user(login.user)?.ok_or(Error::PinIncorrect)?;
-        let password = pin.strip_prefix(&prefix[..]).unwrap_or(pin);
+        let password = self.strip_user_name(pin, &login.name);
         match self.verify_password(&store, &user, password, None) {
             Err(Error::PinIncorrect) => {
                 let user = store.user(login.user)?;

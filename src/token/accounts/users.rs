@@ -75,8 +75,7 @@ impl Token {
             (None, Some(user)) => (user.name, Some(user.header.id.to_string())),
             (None, None) => (self.config.default_user.clone(), None),
         };
-        let prefix = [name.as_bytes(), b":"].concat();
-        let new = new.strip_prefix(&prefix[..]).filter(|_| self.config.drop_in.is_none()).unwrap_or(new);
+        let new = self.strip_user_name(new, &name);
         Ok((self.authenticate(role, user_id.as_deref(), old_password, None)?, new))
     }
 
