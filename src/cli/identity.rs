@@ -214,6 +214,10 @@ pub(crate) fn prompt_password(prompt: &str, alternatives: &str) -> Result<Secret
     }
     let typed = rpassword::prompt_password(format!("{prompt}: "));
     typed.map(|typed| Secret::from(typed.into_bytes())).map_err(|e| {
+        if e.kind() == std::io::ErrorKind::UnexpectedEof {
+            return failure!("Nothing was entered at this prompt: {prompt}.")
+                .hint(hint!("type it, or set {alternatives}.", alternatives));
+        }
         failure!("There is no terminal for this prompt: {prompt} ({e}).")
             .hint(hint!("set {alternatives}.", alternatives))
     })

@@ -217,7 +217,8 @@ pub(crate) unsafe fn read_mechanism_into(
 #[cold]
 fn build_unknown_mechanism_error(mechanism: CK_MECHANISM_TYPE) -> Error {
     Error::MechanismInvalid.because(format_args!(
-        "the mechanism {mechanism:#x} is not supported; in particular, none uses MD5, DSA, GOST or single DES"
+        "the mechanism {mechanism:#x} is not supported; in particular, none uses MD5, DSA, GOST or single DES, \
+         or derives with triple DES"
     ))
 }
 

@@ -120,7 +120,7 @@ impl<'a> TokenConversion<'a> {
             self.old.label,
             self.kept_as.display()
         )
-        .hint("name a writable directory with --keep-in, or run this as root.")
+        .hint("check the permissions and the free space, or name another directory with --keep-in.")
     }
 
     /// Follows no link, because root may be working in another account's directory.

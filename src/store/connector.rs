@@ -3,9 +3,10 @@
 use super::connection::{
     DEFAULT_CHECKPOINT_PAGES, io_error, is_wal_unavailable, open_with_vfs, sql_error, wait_for_writer,
 };
+use super::drop_in_files::DropInFiles;
 use super::library_claim::LibraryClaim;
 use super::location::{self, FileId, file_id};
-use super::new_file::{EmptyWalGuard, create_directory, create_file};
+use super::new_file::{create_directory, create_file};
 use super::reader::{self, ReadConnection, TokenFilesSnapshot, write_access_error};
 use super::reserve::DiskReserve;
 use super::temp_file::check_no_leftover_wal;
@@ -46,7 +47,7 @@ pub(crate) struct Connector {
     /// from opening the file.
     claim: LibraryClaim,
     /// Dropped after the claim, whose end removes the WAL.
-    _empty_wal: Option<EmptyWalGuard>,
+    drop_in_files: Option<DropInFiles>,
 }
 
 impl Connector {
@@ -125,7 +126,7 @@ impl Connector {
         let resolved_path = strongroom_base::real_path::real_path(path).unwrap_or_else(|_| path.to_owned());
         let (is_reader_read_only, write_denied) = (AtomicBool::new(false), AtomicBool::new(false));
         Connector {
-            _empty_wal: config.drop_in.as_ref().map(|_| EmptyWalGuard { token: resolved_path.clone() }),
+            drop_in_files: config.drop_in.as_ref().map(|_| DropInFiles::new(&resolved_path)),
             path: path.to_owned(),
             resolved_path,
             file: None,
@@ -220,6 +221,7 @@ impl Connector {
         {
             return Err(refusal);
         }
+        self.drop_in_files.iter().for_each(DropInFiles::share_with_group);
         let refused = probe.is_err_and(|error| is_wal_unavailable(&error));
         let write_denied = connection.is_readonly("main").unwrap_or(true);
         self.write_denied.store(write_denied, Ordering::Relaxed);
@@ -320,6 +322,7 @@ impl Connector {
             ))
             .map_err(sql_error)?;
         format::prepare_writer(&connection)?;
+        self.drop_in_files.iter().for_each(DropInFiles::share_with_group);
         Ok(connection)
     }
 }

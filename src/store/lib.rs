@@ -22,6 +22,7 @@ mod connector;
 mod damaged_objects;
 mod digest;
 mod digest_snapshot;
+mod drop_in_files;
 mod encoding;
 mod encryption;
 mod events;

@@ -3,11 +3,10 @@
 
 use super::connection::io_error;
 use super::parent_directory;
-use super::reader::{WAL_SUFFIX, sidecar_path};
 use rustix::fs::OFlags;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use strongroom_base::error::Result;
 
 /// Creates a new file. If `owner_from` is set, the file gets that path's owner, so that files created by root stay
@@ -56,7 +55,7 @@ pub(super) fn copy_owner(created: &File, owner_from: Option<&Path>) {
 
 /// Copies a new file's owner permissions to its group if the directory is shared between Unix users, that is,
 /// group-writable and setgid. The setgid bit has already given the file that group.
-fn grant_group_access(path: &Path) {
+pub(super) fn grant_group_access(path: &Path) {
     const SETGID_GROUP_WRITABLE: u32 = 0o2020;
     let is_shared = fs::metadata(parent_directory(path))
         .is_ok_and(|directory| directory.mode() & SETGID_GROUP_WRITABLE == SETGID_GROUP_WRITABLE);
@@ -64,27 +63,6 @@ fn grant_group_access(path: &Path) {
     let mode = file.mode() & 0o7777;
     // Ignore a failure to change the permissions, which happens if another user owns the file.
     let _ = fs::set_permissions(path, Permissions::from_mode(mode | (mode & 0o700) >> 3));
-}
-
-/// Leaves an empty WAL beside a token that was closed. Scripts for SoftHSM2 copy a saved directory over the one in use. If
-/// the copy had no WAL, one that a program has left since would stay, and corrupt the older file.
-pub(crate) struct EmptyWalGuard {
-    pub(crate) token: PathBuf,
-}
-
-impl Drop for EmptyWalGuard {
-    fn drop(&mut self) {
-        let account = rustix::process::geteuid();
-        let Ok(token) = fs::metadata(&self.token) else { return };
-        // A file of another account could lock the owner out.
-        let can_match = account.is_root() || account.as_raw() == token.uid() || token.mode() & 0o006 == 0o006;
-        if can_match
-            && token.mode() & 0o200 != 0
-            && let Ok(wal) = create_file(&sidecar_path(&self.token, WAL_SUFFIX), 0o600, Some(&self.token))
-        {
-            let _ = wal.set_permissions(Permissions::from_mode(token.mode() & 0o777));
-        }
-    }
 }
 
 /// Sets a file's times to the present, if it exists. It is not opened, because closing it would release POSIX locks.

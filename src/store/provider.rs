@@ -7,7 +7,7 @@
 //! [`load_key_material`] and to [`SealProvider::derive_key`], and an option to `config`.
 
 use super::connection::io_error;
-use super::new_file::{copy_owner, create_directory};
+use super::new_file::{copy_owner, create_directory, grant_group_access};
 use crate::Draft;
 use std::fs;
 use std::io::Write;
@@ -230,6 +230,9 @@ fn create_key_file(path: &Path, owner_from: Option<&Path>) -> Result<()> {
 fn write_temp_file(temp_path: &Path, text: &[u8], owner_from: Option<&Path>) -> std::io::Result<()> {
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(temp_path)?;
     copy_owner(&file, owner_from);
+    if owner_from.is_some() {
+        grant_group_access(temp_path);
+    }
     file.write_all(text)?;
     file.sync_all()
 }

@@ -4,7 +4,7 @@ import random
 import re
 from collections import Counter
 
-from harness import DROP_IN, P256, PIN, REAL, SO_PIN, Case, outcome
+from harness import CK, DROP_IN, P256, PIN, REAL, SO_PIN, Case, outcome
 
 SEED = int(os.environ.get("SEED", "1"))
 LABELS = ["a", "b", "'two words'", "x" * 32]
@@ -19,7 +19,7 @@ class Observer:
         self.product, self.serials = product, []
 
     def serial(self, index):
-        return (self.serials + ["f" * 16] * 9)[index]
+        return self.serials[index] if index < len(self.serials) else "f" * 16
 
     def slot(self, index):
         return int(self.serial(index), 16) & 0x7FFFFFFF
@@ -67,6 +67,13 @@ class Observer:
         def initialize():
             product.call("InitToken", slot, pin, len(pin), f"token {index}".encode().ljust(32))
 
+        def describe():
+            info = product.token_info(slot)
+            # A known difference: SoftHSM2 counts wrong PINs even for a user who has none.
+            if not info["flags"] & CK["CKF_USER_PIN_INITIALIZED"]:
+                info["flags"] &= ~CK["CKF_USER_PIN_COUNT_LOW"]
+            return info
+
         def list_slots():
             *tokens, spare = product.slots()
             return tokens == sorted(tokens), sorted(map(self.normalize, tokens)), spare
@@ -75,7 +82,7 @@ class Observer:
             "restart": product.start,
             "list": list_slots,
             "count": lambda: len(listed),
-            "info": lambda: product.token_info(slot),
+            "info": describe,
             "initialize": initialize,
             "initialize with a session": lambda: in_session(None, pin, initialize),
             "init pin": lambda: in_session("CKU_SO", SO_PIN, lambda: product.call("InitPIN", product.session, pin, len(pin))),
@@ -96,7 +103,7 @@ def choose_line(rng):
         f"--init-token --free --label {label} {pins}",
         f"--init {token} --label {rng.choice([*LABELS, 'x' * 33])} {pins}",
         *[f"--import {file} {token} --label key --id 0{rng.randrange(3)} --pin 1234 {extra}"] * 4,
-        f"--delete-token {token}",
+        f"--delete-token {rng.choice([token, '--serial {serial}'])}",
         rng.choice(["--show-slots", "--show", "--module $MODULE --show-slot"]),
         rng.choice(["", "-v", "--help", "--nothing", "--s", "--show-slots --init-token", f"--init-token --free {pins}", "--label"]),
     ])
@@ -114,7 +121,7 @@ class Differential(Case):
                 openssl pkey -in old -out ec; openssl pkey -in old -aes256 -passout pass:word -out secret
                 printf 0123456789abcdef >aes; cp rsa old ec secret aes {ours.product.home}""")
             for _ in range(70):
-                line, index = choose_line(rng), rng.randrange(3)
+                line, index = choose_line(rng), max(0, len(real.serials) - rng.randint(1, 3))
                 expected = real.run_tool(line, index)
                 self.assertEqual(ours.run_tool(line, index), expected, f"SEED={SEED}: {line}")
                 successes[line[:5]] += expected[0] == 0

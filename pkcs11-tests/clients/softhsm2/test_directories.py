@@ -2,6 +2,7 @@
 import os
 import resource
 import shutil
+import unittest
 
 from harness import DROP_IN, PINS, REAL, Case, outcome
 
@@ -83,6 +84,23 @@ class Directories(Case):
         for action in [f"--init-token --free --label two {PINS}", "--delete-token --token one"]:
             self.assertIn("Permission denied", self.sh(f"{other} bin/softhsm2-util {action}", fails=True))
         self.sh(SIGN)
+
+    @unittest.skipUnless(os.geteuid() == 0, "needs several accounts")
+    def test_accounts_share_a_token_by_its_group(self):
+        def generate(account, then=""):
+            self.sh(f"MODULE=$PWD/module.so setpriv --reuid={account} --regid={account} --groups=7000 sh -c '{GENERATE}'; {then}")
+
+        self.ours.make_token()
+        self.sh("cp $MODULE module.so; chmod a+rx .; chown -R 7001:7000 tokens; chmod -R g+rwX tokens; rm tokens/*/*-wal")
+        if (child := os.fork()) == 0:
+            os.setgroups([7000])
+            os.setgid(7002)
+            os.setuid(7002)
+            os._exit(1 if outcome(self.ours.log_in) else 0)
+        self.assertEqual(os.waitpid(child, 0)[1], 0)
+        generate(7001)
+        generate(7002, then="test -e tokens/*/token.db-wal; chmod -R go= tokens")
+        generate(7001)
 
     def test_processes_take_the_spare_slot_at_once(self):
         self.sh(f"seq 8 | xargs -P8 -n1 softhsm2-util --init-token --free {PINS} --label")

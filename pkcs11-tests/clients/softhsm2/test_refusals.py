@@ -3,7 +3,19 @@ import os
 from ctypes import byref
 from functools import partial
 
-from harness import CK, DROP_IN, P256, REAL, ULONG, Case, Product, Refused, encode, mechanism, template
+from harness import (
+    CK,
+    DROP_IN,
+    P256,
+    REAL,
+    ULONG,
+    Case,
+    Product,
+    Refused,
+    encode,
+    mechanism,
+    template,
+)
 
 ODD = b"\xc5" * 64
 KEY = {"key_type": "CKK_AES", "value": b"k" * 16}

@@ -18,7 +18,7 @@ use std::sync::Mutex;
 
 /// The global options, which every command accepts. [`CaseChecker::check_global_options`] tests them, except for
 /// `--member`, which needs a client and is tested in `service/admin_transport.rs`. The approvers' options have cases.
-const GLOBAL_OPTIONS: [&str; 13] = [
+const GLOBAL_OPTIONS: [&str; 14] = [
     "--approver-key",
     "--approver-passphrase-file",
     "--config",

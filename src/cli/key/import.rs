@@ -328,7 +328,9 @@ fn import_each<T>(
         progress.update(index as u64 + 1, sources.len() as u64);
     }
     progress.finish();
-    warn_duplicate_labels(&session, &rows)?;
+    if !stopped {
+        warn_duplicate_labels(&session, &rows)?;
+    }
     with_approvers(rows.iter().any(has_key), summarize_imports(noun, rows, &reasons, placing, is_dry_run)?)
 }
 

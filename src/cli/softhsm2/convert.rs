@@ -64,9 +64,12 @@ impl Run for ConvertTokens {
         conversions.iter().try_for_each(|(_, conversion)| conversion.prepare_commit())?;
         let mut rows = Vec::new();
         for (files, conversion) in &conversions {
-            let new = conversion
-                .commit()
-                .map_err(|failure| failure.with_output(Output::rows("tokens", rows.clone())))?;
+            let new = conversion.commit().map_err(|failure| match rows.is_empty() {
+                true => failure,
+                false => failure
+                    .because("the listed tokens are converted, and the drop-in does not start until all are")
+                    .with_output(Output::rows("tokens", rows.clone())),
+            })?;
             rows.push(json!({
                 "label": conversion.old.label, "slot": slot_number(&conversion.old.serial), "objects": files.len(),
                 "directory": new.to_string_lossy(), "old_files": conversion.kept_as.to_string_lossy(),

@@ -25,6 +25,7 @@ pub fn validate_import(object: &Object) -> Result<KeyMaterial> {
     };
     let material = validate_key_material(object, key_type).map_err(|error| match error {
         Error::CurveNotSupported | Error::DomainParamsInvalid => error,
+        _ if key_type == CKK_DES3 && object.bytes(CKA_VALUE).len() == triple_des::KEY_LENGTH => error,
         _ => error.because(describe_valid_material(object, key_type)),
     })?;
     let supplied = object.bytes(CKA_PUBLIC_KEY_INFO);

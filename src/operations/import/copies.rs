@@ -15,7 +15,7 @@ use strongroom_crypto::Hash;
 use strongroom_keyfile::validation::validate_public_key;
 use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
 use strongroom_model::object::source::ObjectSource;
-use strongroom_model::object::{Object, Template, Value, rules};
+use strongroom_model::object::{Object, Template, Value, check_value};
 use strongroom_model::x509::Certificate;
 use strongroom_protocol::admin::report::{Failure, failure};
 
@@ -83,6 +83,12 @@ impl<'a> ObjectCopier<'a> {
         let notes = self.check_similar_keys(object)?;
         let mut template = template.clone();
         template.retain(|(kind, _)| ![CKA_LABEL, CKA_ID].contains(kind));
+        if is_key && !self.options.closing.attributes(self.session)?.is_empty() {
+            // A closed key needs the token's defaults for these, which are the strictest.
+            template.retain(|(kind, _)| {
+                ![CKA_PRIVATE, CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_COPYABLE].contains(kind)
+            });
+        }
         template.push((CKA_LABEL, Value::Bytes(names.label.clone())));
         template.extend((object.class() != CKO_DATA).then(|| (CKA_ID, Value::Bytes(names.id.clone()))));
         let template = if is_key {
@@ -168,8 +174,12 @@ fn to_bytes(value: &Result<Value, Error>) -> Vec<u8> {
 }
 
 fn content_key_of(object: &Object) -> ContentKey {
+    let read = |kind: &u64| match *kind {
+        CKA_CHECK_VALUE => Ok(check_value::default_check_value(object)),
+        _ => object.get(*kind).cloned().ok_or(Error::AttributeTypeInvalid),
+    };
     let kinds = identifying_attributes(object.class());
-    build_content_key(object.class(), &Vec::from_iter(kinds.iter().map(|kind| rules::read(object, *kind))))
+    build_content_key(object.class(), &Vec::from_iter(kinds.iter().map(read)))
 }
 
 fn build_content_key(class: u64, values: &[Result<Value, Error>]) -> ContentKey {

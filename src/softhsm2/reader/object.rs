@@ -9,6 +9,7 @@ use strongroom_base::text::printable;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::config::{AllowSwitch, is_drop_in};
 use strongroom_model::mechanism::import::validate_import;
+use strongroom_model::object::check_value::default_check_value;
 use strongroom_model::object::template::{CallerRole, ObjectBuilder, Origin, attribute_label};
 use strongroom_model::object::{Object, Template, Value, rules};
 
@@ -203,7 +204,7 @@ fn matches_check_value(
     let Some(expected) = open_bytes(stored.bytes(CKA_CHECK_VALUE), key) else { return false };
     // For a derived key of any type, SoftHSM2 hashes the value, or nothing at all.
     expected.is_empty()
-        || rules::read(validated, CKA_CHECK_VALUE).is_ok_and(|own| own.bytes() == Some(&expected))
+        || default_check_value(validated).bytes() == Some(&expected)
         || [bytes_of(template, CKA_VALUE), b""]
             .iter()
             .any(|value| Hash::Sha1.digest(value)[..3] == expected[..])

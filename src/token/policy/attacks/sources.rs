@@ -216,7 +216,12 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         let draft = ObjectBuilder::new(self.origin(), Some(CKO_SECRET_KEY), None, template, caller_role)?;
         let key_type = draft.attributes().key_type();
         let length = match validate_requested_length(draft.attributes().number(CKA_VALUE_LEN))? {
-            None if matches!(key_type, Some(CKK_AES | CKK_AES_XTS)) => return Err(Error::TemplateIncomplete),
+            None if matches!(key_type, Some(CKK_AES | CKK_AES_XTS)) => {
+                return Err(Error::TemplateIncomplete.because("a derived AES key needs CKA_VALUE_LEN"));
+            }
+            None if key_type == Some(CKK_DES3) && strongroom_model::config::is_drop_in() => {
+                return Err(Error::TemplateIncomplete.because("a derived triple DES key needs CKA_VALUE_LEN"));
+            }
             None if key_type == Some(CKK_CHACHA20) => Some(32),
             length => length,
         };
@@ -269,7 +274,8 @@ const MAX_DERIVED_KEY_LENGTH: usize = 1 << 16;
 fn validate_requested_length(requested: Option<u64>) -> Result<Option<usize>> {
     let length = requested.map(|length| usize::try_from(length).unwrap_or(usize::MAX));
     if length.is_some_and(|length| length == 0 || length > MAX_DERIVED_KEY_LENGTH) {
-        return Err(Error::AttributeValueInvalid);
+        return Err(Error::AttributeValueInvalid
+            .because(format_args!("CKA_VALUE_LEN of a derived key is from 1 to {MAX_DERIVED_KEY_LENGTH}")));
     }
     Ok(length)
 }
