@@ -231,8 +231,14 @@ impl Library {
     /// library during the call.
     pub(super) fn slot(&self, id: u64) -> Result<&'static LocalSlot> {
         let slots = self.slots.read();
-        let found = slots.binary_search_by_key(&id, |slot| slot.id).ok().filter(|_| self.is_open());
-        found.map(|index| slots[index]).ok_or(Error::SlotIdInvalid)
+        match slots[..] {
+            _ if !self.is_open() => Err(Error::SlotIdInvalid),
+            [first, ..] if first.id == id => Ok(first),
+            _ => slots
+                .binary_search_by_key(&id, |slot| slot.id)
+                .map(|index| slots[index])
+                .or(Err(Error::SlotIdInvalid)),
+        }
     }
 
     /// Returns a slot's token, for the CLI, which needs more than the session API offers.
