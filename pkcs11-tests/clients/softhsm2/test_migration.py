@@ -175,6 +175,17 @@ class Migration(Case):
         self.sh(f"{IMPORT}; strongroom key set-attribute key --name label --value stolen; strongroom key suspend stolen")
         self.assertIn("suspended key stolen", self.sh(IMPORT, fails=True))
 
+    def test_a_partly_failed_import_names_the_approvers(self):
+        self.real.sh(f"{TOOL} --keypairgen --key-type EC:prime256v1 --label key; touch {self.token}/empty.object")
+        self.sh("""echo a long passphrase >phrase
+            for name in a b; do
+                strongroom approver keygen $name --approver-passphrase-file phrase --memory-kib 8 --passes 1 | sed -n 1p >$name.pub
+                strongroom approver add $name --public-key $name.pub
+            done""")
+        said = self.sh(f"{IMPORT} --approvers a,b --needs 2", fails=True)
+        for text in ["1 of 3", "cannot derive", "needs 2 of these approvers"]:
+            self.assertIn(text, said)
+
     def test_the_sqlite_back_end_is_named(self):
         (self.token / "token.object").rename(self.token / "sqlite3.db")
         self.sh("softhsm2-util --show-slots", fails=True)

@@ -331,7 +331,12 @@ fn import_each<T>(
     if !stopped {
         warn_duplicate_labels(&session, &rows)?;
     }
-    with_approvers(rows.iter().any(has_key), summarize_imports(noun, rows, &reasons, placing, is_dry_run)?)
+    let has_new_key = rows.iter().any(has_key);
+    let summary = summarize_imports(noun, rows, &reasons, placing, is_dry_run).inspect_err(|_| {
+        // The keys that have arrived still need the notices about their approvers.
+        let _ = with_approvers(has_new_key && !stopped, output(noun, Vec::new()));
+    });
+    with_approvers(has_new_key, summary?)
 }
 
 fn output(noun: &str, rows: Vec<ImportRow>) -> Output {

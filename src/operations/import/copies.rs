@@ -80,14 +80,19 @@ impl<'a> ObjectCopier<'a> {
             }
             return Ok(ImportResult { present: true, ..existing });
         }
-        let notes = self.check_similar_keys(object)?;
+        let mut notes = self.check_similar_keys(object)?;
         let mut template = template.clone();
         template.retain(|(kind, _)| ![CKA_LABEL, CKA_ID].contains(kind));
         if is_key && !self.options.closing.attributes(self.session)?.is_empty() {
-            // A closed key needs the token's defaults for these, which are the strictest.
-            template.retain(|(kind, _)| {
-                ![CKA_PRIVATE, CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_COPYABLE].contains(kind)
-            });
+            // The token gives a closed key the strictest values of these.
+            let fixed = [CKA_PRIVATE, CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_COPYABLE, CKA_DERIVE];
+            template.retain(|(kind, _)| !fixed.contains(kind));
+            if !object.is_private() || object.flag(CKA_EXTRACTABLE) || object.flag(CKA_DERIVE) {
+                let label = String::from_utf8_lossy(&names.label);
+                notes.push(format!(
+                    "As a closed key, {label} is private, is not extractable, and cannot derive."
+                ));
+            }
         }
         template.push((CKA_LABEL, Value::Bytes(names.label.clone())));
         template.extend((object.class() != CKO_DATA).then(|| (CKA_ID, Value::Bytes(names.id.clone()))));

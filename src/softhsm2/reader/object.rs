@@ -134,7 +134,7 @@ fn list_remarks(stored: &StoredAttributes, class: u64) -> Vec<&'static str> {
         ),
         (
             matches!(class, CKO_PRIVATE_KEY | CKO_SECRET_KEY) && !stored.flag(CKA_PRIVATE),
-            "is not private: it needs no login, and SoftHSM2 has stored it without encryption",
+            "was stored without encryption, and needs no login unless it is made private",
         ),
     ];
     remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark)).collect()
