@@ -69,7 +69,7 @@ fn generated_unit_preserves_or_rejects_every_option() {
     let vault = CliFixture::new();
     vault.write(SPECIAL_FILE_NAME, vault.read("strongroom.toml"));
     let absolute = vault.path(SPECIAL_FILE_NAME).display().to_string();
-    let option = Regex::new(r"(?m)^ +(--[a-z-]+)(?: <([^>]+)>)?").expect("a pattern");
+    let option = Regex::new(r"(?m)^ +(--[a-z0-9-]+)(?: <([^>]+)>)?").expect("a pattern");
     for (command, print) in PRINT_UNIT_COMMANDS {
         let help = vault.checked_output(&split_args(&format!("{command} --help")))
             + &vault.checked_output(&["--help"]);
@@ -94,7 +94,7 @@ fn generated_unit_preserves_or_rejects_every_option() {
             };
             let line = format!("{command} {print} {required} {name}");
             let words: Vec<&str> = split_args(&line).into_iter().chain(input).collect();
-            if name.ends_with("-fd") || name == "--member" {
+            if name.ends_with("-fd") || ["--member", "--softhsm2-token"].contains(&name) {
                 assert!(vault.expect_failure(2, &words).contains(name), "{line}");
                 continue;
             }
