@@ -145,7 +145,7 @@ fn choose_archive(token_directory: &Path, keep_in: Option<&Path>) -> Result<Path
             Err(Failure::usage("--keep-in must be outside the directory of tokens."))
         }
         Some(path) => Ok(path.to_owned()),
-        // What lies beside a container's volume is lost with the container.
+        // What is stored beside a container's volume is lost with the container.
         None if device(token_directory) != device(parent_directory(token_directory)) => {
             Err(failure!("{} is a volume of its own.", token_directory.display())
                 .hint("name a lasting directory for the old files with --keep-in."))
