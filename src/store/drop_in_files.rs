@@ -2,8 +2,9 @@
 //! `chmod -R`, and copying a saved directory over it. Every step may fail, and leaves SQLite's own behaviour then.
 
 use super::new_file::create_file;
-use super::reader::{WAL_INDEX_SUFFIX, WAL_SUFFIX, sidecar_path};
-use rustix::fs::{Access, AtFlags, CWD, accessat};
+use super::reader::{WAL_INDEX_SUFFIX, WAL_SUFFIX, access_error, sidecar_path};
+use rustix::fs::Access;
+use rustix::io::Errno;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, lchown};
 use std::path::{Path, PathBuf};
@@ -17,7 +18,9 @@ impl DropInFiles {
     /// Removes an empty WAL that another account has left, if it would keep this one from writing.
     pub(crate) fn new(token: &Path) -> DropInFiles {
         let files = DropInFiles { token: token.to_owned() };
-        if may_write(token) && !may_write(&sidecar_path(token, WAL_SUFFIX)) {
+        if access_error(&sidecar_path(token, WAL_SUFFIX), Access::WRITE_OK) == Some(Errno::ACCESS)
+            && access_error(token, Access::WRITE_OK).is_none()
+        {
             files.remove_unused_wal();
         }
         files
@@ -51,7 +54,7 @@ impl Drop for DropInFiles {
     /// and corrupt the older file.
     fn drop(&mut self) {
         if let Ok(token) = fs::metadata(&self.token)
-            && may_write(&self.token)
+            && access_error(&self.token, Access::WRITE_OK).is_none()
             && let Ok(wal) = create_file(&sidecar_path(&self.token, WAL_SUFFIX), 0o600, Some(&self.token))
         {
             let _ = wal.set_permissions(Permissions::from_mode(token.mode() & 0o777));
@@ -61,8 +64,4 @@ impl Drop for DropInFiles {
             }
         }
     }
-}
-
-fn may_write(path: &Path) -> bool {
-    accessat(CWD, path, Access::WRITE_OK, AtFlags::EACCESS).is_ok()
 }
