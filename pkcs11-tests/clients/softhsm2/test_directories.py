@@ -40,6 +40,19 @@ class Directories(Case):
             for change in ["SOFTHSM2_CONF=", "SOFTHSM2_CONF=absent", "cd tokens;"]:
                 product.sh(f"{change} softhsm2-util --show-slots", fails=True)
 
+    def test_no_token_is_deleted_on_behalf_of_another_module(self):
+        token = self.ours.make_token()
+        for module in ["/usr/lib/softhsm/libsofthsm2.so", "absent.so"]:
+            self.assertIn("--module", self.sh(f"softhsm2-util --module {module} --delete-token --token one", fails=True))
+        self.sh(f"softhsm2-util --module $MODULE --delete-token --token one; test ! -e {token}")
+
+    def test_a_certificate_is_imported(self):
+        self.ours.make_token()
+        line = "softhsm2-util --import cert.pem --import-type cert --token one --label web --id 01 --pin 1234"
+        self.sh(f"""openssl req -x509 -newkey ed25519 -nodes -keyout key.pem -subj /CN=web -out cert.pem; {line}
+            pkcs11-tool --module $MODULE --read-object --type cert --id 01 | openssl x509 -inform der | cmp - cert.pem""")
+        self.assertIn("already assigned", self.sh(line, fails=True))
+
     def test_settings(self):
         self.ours.configure("slots.mechanisms = CKM_AES_KEY_GEN,CKM_AES_CBC\nslots.removable = true\nobjectstore.umask = 0027")
         token = self.ours.make_token()

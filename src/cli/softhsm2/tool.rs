@@ -106,10 +106,15 @@ fn select_token(module: &Module, options: &ToolOptions, takes_free: bool) -> Res
             _ => error.into(),
         });
     }
-    let mut tokens = module.all_tokens()?;
     if takes_free && options.has("free") {
-        let free = tokens
+        let mut slots = module.slots()?;
+        if !options.has("module") {
+            // The spare slot is the last, so no token is opened.
+            slots.reverse();
+        }
+        let free = slots
             .into_iter()
+            .filter_map(|slot| module.token(slot).ok())
             .find(|token| !token.is_initialized)
             .ok_or_else(|| Failure::new("No slot is free."))?;
         say(format_args!("Slot {} has a free/uninitialized token.", free.slot));
@@ -119,6 +124,7 @@ fn select_token(module: &Module, options: &ToolOptions, takes_free: bool) -> Res
         Failure::new("Choose a token with --slot, --token or --serial, or a new one with --free.")
     })?;
     let matches = |name, value: &String| options.unpadded(name).is_none_or(|wanted| wanted == *value);
+    let mut tokens = module.all_tokens()?;
     tokens.retain(|token| matches("token", &token.label) && matches("serial", &token.serial));
     tokens.iter().for_each(|token| say(format_args!("Found slot {} with matching {selection}.", token.slot)));
     take_only(tokens, selection)
@@ -180,11 +186,14 @@ fn init_token(module: &Module, options: &ToolOptions) -> Result<(), Failure> {
 
 fn delete_token(options: &ToolOptions) -> Result<(), Failure> {
     // SoftHSM2 ignores the option, and deletes its own token of that name.
-    if options
-        .get("module")
-        .is_some_and(|path| std::fs::read(path).is_ok_and(|library| !mark::is_drop_in(&library)))
-    {
-        return Err(Failure::new("--delete-token cannot delete the token of another --module."));
+    if let Some(path) = options.get("module") {
+        let library = std::fs::read(path).map_err(|error| {
+            failure!("--module {} cannot be read: {error}.", path.display())
+                .hint("give its path, or leave the option out.")
+        })?;
+        if !mark::is_drop_in(&library) {
+            return Err(Failure::new("--delete-token cannot delete the token of another --module."));
+        }
     }
     let selection = options
         .describe_selection()
