@@ -412,14 +412,16 @@ pub fn with_reasons<T>(f: impl FnOnce() -> T) -> (T, Reasons) {
     (result, own)
 }
 
-/// Runs `f`, and returns the causes of its error instead of logging them.
-pub fn with_quiet_reason<T>(f: impl FnOnce() -> Result<T>) -> std::result::Result<T, String> {
+/// Runs `f`, and returns its error with a text that has the causes, instead of logging them.
+pub fn with_quiet_reason<T>(f: impl FnOnce() -> Result<T>) -> std::result::Result<T, (Error, String)> {
     let before = IS_LOG_BYPASSED.replace(true);
     let (result, reasons) = with_reasons(f);
     IS_LOG_BYPASSED.set(before);
     let causes: Vec<_> = reasons.into_iter().map(|(_, cause)| cause).collect();
     result.map_err(|error| {
-        if causes.is_empty() { error.to_string() } else { format!("{error}: {}", causes.join("; ")) }
+        let text =
+            if causes.is_empty() { error.to_string() } else { format!("{error}: {}", causes.join("; ")) };
+        (error, text)
     })
 }
 

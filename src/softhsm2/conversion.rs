@@ -4,7 +4,7 @@
 //! therefore has the keys, or refuses to start.
 
 use crate::configuration::DropInConfig;
-use crate::directory::{self, DraftDirectory, OLD_TOKEN_FILE, read_serial, sync_name};
+use crate::directory::{self, DraftDirectory, OLD_TOKEN_FILE, read_serial};
 use crate::reader::{ObjectFile, OldToken};
 use cryptoki_sys::*;
 use rustix::fs::{CWD, Mode, OFlags, openat};
@@ -22,6 +22,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::object::Value;
 use strongroom_session::Library;
+use strongroom_store::sync_parent_directory;
 
 pub struct TokenPins {
     pub officer: Secret,
@@ -108,8 +109,8 @@ impl<'a> TokenConversion<'a> {
             let _ = fs::rename(new, &self.draft.path);
             return Err(self.build_move_error(&error));
         }
-        sync_name(&self.kept_as)
-            .and_then(|()| sync_name(&new))
+        sync_parent_directory(&self.kept_as)
+            .and_then(|()| sync_parent_directory(&new))
             .map_err(|error| self.old.describe_error(&error))?;
         Ok(new)
     }
@@ -178,18 +179,13 @@ fn store_objects(
     for (file, done) in files.iter_mut().zip(1..) {
         let Ok(object) = &file.object else { continue };
         let template = [&object.template[..], &[(CKA_TOKEN, Value::Bool(true))]].concat();
-        let mut error = None;
-        let created = with_quiet_reason(|| {
-            library.create_object(session, template).inspect_err(|found| error = Some(*found))
-        });
-        match (created, error) {
+        match with_quiet_reason(|| library.create_object(session, template)) {
             // The disk is at fault, so nobody must be advised to leave the object out.
-            (
-                Err(reason),
-                Some(error @ (Error::DeviceMemory | Error::DeviceError | Error::DeviceRemoved)),
-            ) => return Err(error.because(reason)),
-            (Err(reason), _) => file.object = Err(reason),
-            (Ok(_), _) => {}
+            Err((error @ (Error::DeviceMemory | Error::DeviceError | Error::DeviceRemoved), reason)) => {
+                return Err(error.because(reason));
+            }
+            Err((_, reason)) => file.object = Err(reason),
+            Ok(_) => {}
         }
         progress(done, total);
     }
@@ -239,5 +235,5 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     }
     let directory = File::open(to)?;
     copy_owner_and_mode(&from.metadata()?, &directory)?;
-    directory.sync_all().and_then(|()| sync_name(to))
+    directory.sync_all().and_then(|()| sync_parent_directory(to))
 }

@@ -4,7 +4,7 @@
 //! and so that C_Initialize opens no token.
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -139,7 +139,7 @@ impl DraftDirectory {
     /// Makes the token visible, atomically, and returns its directory. Its file must be closed.
     pub(crate) fn publish(&self) -> io::Result<PathBuf> {
         fs::rename(&self.path, &self.published_path)?;
-        sync_name(&self.published_path).map(|()| self.published_path.clone())
+        strongroom_store::sync_parent_directory(&self.published_path).map(|()| self.published_path.clone())
     }
 }
 
@@ -156,8 +156,4 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
         return Ok(());
     }
     fs::set_permissions(path, Permissions::from_mode(present & 0o2000 | mode))
-}
-
-pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
-    File::open(parent_directory(path))?.sync_all()
 }

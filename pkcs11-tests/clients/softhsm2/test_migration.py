@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shutil
+import struct
 
 from harness import DROP_IN, P256, REAL, Case, encode, mechanism, outcome, template
 
@@ -149,6 +150,17 @@ class Migration(Case):
             path.write_bytes(re.sub(rb"(?s)(\0{7}\x11\0{7}\x03.{17})(.)", lambda m: m[1] + bytes([m[2][0] ^ 1]), path.read_bytes()))
         self.assertEqual(self.outcomes(), ["failed"] * 3)
         self.assertEqual(self.outcomes(" ".join(f"--unchecked {path}" for path in self.object_files())), ["imported"] * 3)
+
+    def test_a_file_cannot_name_our_own_attributes(self):
+        self.real.log_in()
+        self.real.generate(token=True, value_len=32)
+        [path] = self.object_files()
+        original = path.read_bytes()
+        attribute = struct.pack(">QQ?", 0x80000001, 1, True)
+        empty, filled = (struct.pack(">QQQ", 0x40000212, 4, len(entries)) + entries for entries in (b"", attribute))
+        for altered in [original + attribute, original.replace(empty, filled)]:
+            path.write_bytes(altered)
+            self.assertIn("SoftHSM2 has no attribute 0x80000001", self.sh(IMPORT, fails=True))
 
     def test_a_conversion_takes_all_or_changes_nothing(self):
         self.real.log_in()

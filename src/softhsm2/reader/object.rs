@@ -62,7 +62,7 @@ impl OldObject {
             curves::use_montgomery_type(&mut template);
             remarks.push("now has the standard's key type, CKK_EC_MONTGOMERY");
         }
-        let validated = with_quiet_reason(|| validate(template.clone()))?;
+        let validated = with_quiet_reason(|| validate(template.clone())).map_err(|(_, reason)| reason)?;
         let mismatch = (!matches_check_value(stored, key, &template, &validated)).then_some(
             "its value does not match its check value, so the file was altered, or SoftHSM2 has derived the key",
         );
@@ -146,6 +146,10 @@ fn open_bytes(bytes: &[u8], key: Option<&Secret>) -> Option<Secret> {
 }
 
 fn decode_value(kind: u64, value: &StoredValue, key: Option<&Secret>) -> Result<Value, String> {
+    // Whoever can write the files must not be able to share a key, or to name its approvers.
+    if kind >= CKA_VENDOR_DEFINED {
+        return Err(format!("SoftHSM2 has no attribute {kind:#x}"));
+    }
     let is_date = matches!(kind, CKA_START_DATE | CKA_END_DATE);
     Ok(match value {
         StoredValue::Flag(flag) => Value::Bool(*flag),
@@ -186,10 +190,6 @@ fn bytes_of(template: &Template, wanted: u64) -> &[u8] {
 }
 
 fn validate(template: Template) -> Result<Object, Error> {
-    // Whoever can write the files must not be able to share a key, or to name its approvers.
-    if let Some((kind, _)) = template.iter().find(|(kind, _)| *kind >= CKA_VENDOR_DEFINED) {
-        return Err(Error::AttributeTypeInvalid.because(format_args!("SoftHSM2 has no attribute {kind:#x}")));
-    }
     let builder = ObjectBuilder::new(Origin::Created, None, None, template, CallerRole::User)?;
     let material = validate_import(builder.attributes())?;
     builder.complete(material)
