@@ -1,4 +1,4 @@
-//! Formats bytes as text.
+//! Formats bytes and lists as text.
 
 /// Encodes bytes as lower-case hex.
 pub fn hex(bytes: &[u8]) -> String {
@@ -13,6 +13,15 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
 /// Like [`from_hex`], but also accepts a `0x` prefix and colons.
 pub fn parse_hex(text: &str) -> Option<Vec<u8>> {
     from_hex(&text.strip_prefix("0x").unwrap_or(text).replace(':', ""))
+}
+
+/// Joins the first ten names with commas, and counts the others.
+pub fn format_names(names: &[impl std::borrow::Borrow<str>]) -> String {
+    const MAX_LISTED: usize = 10;
+    match names.split_at_checked(MAX_LISTED) {
+        Some((first, more @ [_, ..])) => format!("{} and {} more", first.join(", "), more.len()),
+        _ => names.join(", "),
+    }
 }
 
 /// Encodes a length or a count as a little-endian `u32`.

@@ -11,6 +11,7 @@ use crate::output::{Failure, failure};
 use crate::progress::Progress;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use strongroom_base::format::format_names;
 use strongroom_base::notices::queue_notice;
 use strongroom_crypto::Secret;
 use strongroom_model::config::{AllowedSwitches, Config};
@@ -54,7 +55,6 @@ impl SourceOptions {
 
 /// Says what is different for the objects that have arrived, and which switches their usages need.
 pub(crate) fn note_changes(files: &[&ObjectFile], allowed: AllowedSwitches) {
-    const MAX_NAMED: usize = 5;
     let mut by_remark: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for file in files {
         let Ok(object) = &file.object else { continue };
@@ -65,12 +65,10 @@ pub(crate) fn note_changes(files: &[&ObjectFile], allowed: AllowedSwitches) {
         }
     }
     for (remark, names) in by_remark {
-        let (named, others) = names.split_at(names.len().min(MAX_NAMED));
-        let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
         queue_notice(format!(
-            "{} {}{more} {remark}.",
+            "{} {} {remark}.",
             if names.len() == 1 { "The" } else { "Each of" },
-            named.join(", ")
+            format_names(&names)
         ));
     }
     if !files.is_empty() {
@@ -90,10 +88,10 @@ pub(crate) fn check_token_option(context: &Context) -> Result<(), Failure> {
 
 /// Returns the configuration for `--softhsm2-token`. A directory need not exist, so that a backup can be restored to it.
 pub(crate) fn configure_token(name: &Path) -> Result<Config, Failure> {
-    let config = DropInConfig::load_or_default()?;
     let text = name.to_string_lossy();
     let is_directory = text.contains('/') || name.join(directory::TOKEN_FILE).exists();
-    let path = if is_directory { name.to_owned() } else { find_token(&DropInConfig::load()?, &text)? };
+    let config = if is_directory { DropInConfig::load_or_default()? } else { DropInConfig::load()? };
+    let path = if is_directory { name.to_owned() } else { find_token(&config, &text)? };
     if directory::is_unconverted(&path) {
         return Err(slots::build_unconverted_error(&path));
     }

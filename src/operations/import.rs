@@ -18,6 +18,7 @@ use crate::parameters::Bytes;
 use cryptoki_sys::*;
 use renewal::{FinishedRotation, Renewal};
 use strongroom_base::error::Error;
+use strongroom_base::format::format_names;
 use strongroom_base::hint::hint;
 use strongroom_base::notices::has_logged;
 use strongroom_base::released_words::Cause;
@@ -368,14 +369,6 @@ fn map_object_creation_error(error: Error) -> ImportError {
     Failure::new("The RSA key is weak; nothing was imported.").hint(next).into()
 }
 
-fn format_labels(labels: &[String]) -> String {
-    const MAX_LISTED: usize = 10;
-    match labels.split_at_checked(MAX_LISTED) {
-        Some((first, more @ [_, ..])) => format!("{} and {} more", first.join(", "), more.len()),
-        _ => labels.join(", "),
-    }
-}
-
 fn certificates(items: &[KeyFileItem]) -> impl Iterator<Item = (&[u8], Option<&String>)> {
     items.iter().filter_map(|item| match &item.kind {
         KeyFileContent::Certificate(der) => Some((&der[..], item.name.as_ref())),
@@ -465,8 +458,7 @@ impl ImportPlanner<'_> {
             _ => {}
         }
         if !self.new_certificates.is_empty() && !self.known_certificates.is_empty() {
-            let (new, known) =
-                (format_labels(&self.new_certificates), format_labels(&self.known_certificates));
+            let (new, known) = (format_names(&self.new_certificates), format_names(&self.known_certificates));
             imported.notes.push(format!("New certificates: {new}. Already in the token: {known}."));
         }
         Ok(imported)

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Rank, RwLock};
 use strongroom_crypto as crypto;
-use strongroom_model::config::{AllowedSwitches, Config, RemoteSlot, SlotConfig};
+use strongroom_model::config::{Config, RemoteSlot, SlotConfig};
 use strongroom_model::token::TokenDetails;
 use strongroom_token::replica::sync::cluster_sync;
 use strongroom_token::{Login, Token};
@@ -244,12 +244,6 @@ impl Library {
     /// Returns a slot's token, for the CLI, which needs more than the session API offers.
     pub fn token(&self, slot: u64) -> Result<&'static Token> {
         Ok(&self.slot(slot)?.token)
-    }
-
-    /// Returns the key-protection rules that a slot's configuration relaxes. They determine which mechanisms its token
-    /// offers.
-    pub fn relaxed_rules(&self, slot: u64) -> Result<AllowedSwitches> {
-        Ok(self.slot(slot)?.token.relaxed_rules())
     }
 
     /// Returns this process's login on a slot, if any.

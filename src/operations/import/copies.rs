@@ -37,6 +37,7 @@ pub struct ObjectCopier<'a> {
     session: &'a Session,
     options: ImportSettings<'a>,
     is_dry_run: bool,
+    closes_keys: bool,
     /// The objects from before the import that no source has been matched with yet.
     unmatched: HashMap<ContentKey, Vec<ExistingObject>>,
 }
@@ -62,7 +63,8 @@ impl<'a> ObjectCopier<'a> {
                     .push(ExistingObject { names, is_suspended: *suspended == Ok(Value::Bool(true)) });
             }
         }
-        Ok(ObjectCopier { session, options, is_dry_run, unmatched })
+        let closes_keys = !options.closing.attributes(session)?.is_empty();
+        Ok(ObjectCopier { session, options, is_dry_run, closes_keys, unmatched })
     }
 
     /// `object` is what `template` describes, with the attributes that are computed from it.
@@ -83,7 +85,7 @@ impl<'a> ObjectCopier<'a> {
         let mut notes = self.check_similar_keys(object)?;
         let mut template = template.clone();
         template.retain(|(kind, _)| ![CKA_LABEL, CKA_ID].contains(kind));
-        if is_key && !self.options.closing.attributes(self.session)?.is_empty() {
+        if is_key && self.closes_keys {
             // The token gives a closed key the strictest values of these.
             let fixed = [CKA_PRIVATE, CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_COPYABLE, CKA_DERIVE];
             template.retain(|(kind, _)| !fixed.contains(kind));
