@@ -37,7 +37,9 @@ pub struct ObjectCopier<'a> {
     session: &'a Session,
     options: ImportSettings<'a>,
     is_dry_run: bool,
-    closes_keys: bool,
+    /// The attributes that close a key. Empty without approvers.
+    approvers: Template,
+    has_noted_closing: bool,
     /// The objects from before the import that no source has been matched with yet.
     unmatched: HashMap<ContentKey, Vec<ExistingObject>>,
 }
@@ -63,8 +65,8 @@ impl<'a> ObjectCopier<'a> {
                     .push(ExistingObject { names, is_suspended: *suspended == Ok(Value::Bool(true)) });
             }
         }
-        let closes_keys = !options.closing.attributes(session)?.is_empty();
-        Ok(ObjectCopier { session, options, is_dry_run, closes_keys, unmatched })
+        let approvers = options.closing.attributes(session)?;
+        Ok(ObjectCopier { session, options, is_dry_run, approvers, has_noted_closing: false, unmatched })
     }
 
     /// `object` is what `template` describes, with the attributes that are computed from it.
@@ -85,21 +87,14 @@ impl<'a> ObjectCopier<'a> {
         let mut notes = self.check_similar_keys(object)?;
         let mut template = template.clone();
         template.retain(|(kind, _)| ![CKA_LABEL, CKA_ID].contains(kind));
-        if is_key && self.closes_keys {
-            // The token gives a closed key the strictest values of these.
-            let fixed = [CKA_PRIVATE, CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_COPYABLE, CKA_DERIVE];
-            template.retain(|(kind, _)| !fixed.contains(kind));
-            if !object.is_private() || object.flag(CKA_EXTRACTABLE) || object.flag(CKA_DERIVE) {
-                let label = String::from_utf8_lossy(&names.label);
-                notes.push(format!(
-                    "As a closed key, {label} is private, is not extractable, and cannot derive."
-                ));
-            }
+        let closes = is_key && !self.approvers.is_empty();
+        if closes {
+            self.close(&mut template, object)?;
         }
         template.push((CKA_LABEL, Value::Bytes(names.label.clone())));
         template.extend((object.class() != CKO_DATA).then(|| (CKA_ID, Value::Bytes(names.id.clone()))));
         let template = if is_key {
-            self.options.key_template(self.session, template)?
+            key::template(template, self.options.attributes, self.options.share_with)
         } else {
             key::template(template, &[], &[])
         };
@@ -108,10 +103,26 @@ impl<'a> ObjectCopier<'a> {
         } else {
             self.session.create([template], []).map_err(map_object_creation_error)?;
         }
+        if closes && !std::mem::replace(&mut self.has_noted_closing, true) {
+            notes.push("A closed key is private, is not extractable, and cannot derive, whatever its source allowed.".into());
+        }
         for option in ["--attributes", "--share-with", "--approvers", "--needs"] {
             (self.options.note_option)(is_key, option, "no private or secret key was imported");
         }
         Ok(ImportResult { created: vec![describe(object)], has_new_key: is_key, notes, ..report(names) })
+    }
+
+    fn close(&self, template: &mut Template, key: &Object) -> Result<(), Failure> {
+        let other_usages = [CKA_SIGN, CKA_VERIFY, CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP];
+        if key.flag(CKA_DERIVE) && !other_usages.iter().any(|usage| key.flag(*usage)) {
+            return Err(Failure::new("It can only derive, which a key with approvers never does.")
+                .hint("import it without --approvers."));
+        }
+        // The token gives a closed key the strictest values of these.
+        let fixed = [CKA_PRIVATE, CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_COPYABLE, CKA_DERIVE];
+        template.retain(|(kind, _)| !fixed.contains(kind));
+        template.extend_from_slice(&self.approvers);
+        Ok(())
     }
 
     fn choose_names(&self, object: &Object) -> ObjectNames {
