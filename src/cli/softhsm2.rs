@@ -88,6 +88,7 @@ pub(crate) fn check_token_option(context: &Context) -> Result<(), Failure> {
 
 /// Returns the configuration for `--softhsm2-token`. A directory need not exist, so that a backup can be restored to it.
 pub(crate) fn configure_token(name: &Path) -> Result<Config, Failure> {
+    strongroom_model::config::advise_softhsm2_conf();
     let text = name.to_string_lossy();
     let is_directory = text.contains('/') || name.join(directory::TOKEN_FILE).exists();
     let config = if is_directory { DropInConfig::load_or_default()? } else { DropInConfig::load()? };

@@ -24,7 +24,7 @@ pub mod windows;
 pub use address::parse_listen_address;
 pub use allow::{AllowSwitch, AllowedSwitches};
 pub use cluster::{ClusterConfig, Durability, EtcdConfig, ExternalEtcd, ManagedEtcd};
-pub use drop_in::{DropInSlot, become_drop_in, is_drop_in};
+pub use drop_in::{DropInSlot, advise_softhsm2_conf, become_drop_in, describe_setting, is_drop_in};
 pub use host_name::{is_same_host, resolve_host_name};
 pub use kms::{KmsAccessRule, KmsConfig, KmsUser, principal_may_use_key};
 pub use password::{parse_password_file, passphrase_spellings, trim_line_endings};

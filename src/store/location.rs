@@ -11,7 +11,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_base::real_path::real_path;
 use strongroom_base::warning::print_warning;
-use strongroom_model::config::{SlotConfig, is_drop_in};
+use strongroom_model::config::{SlotConfig, describe_setting};
 
 /// Device and inode of a file.
 pub(crate) type FileId = (u64, u64);
@@ -75,10 +75,7 @@ fn find_location_problem(path: &Path, one_host_only: bool) -> Option<String> {
         Err(_) => nearest_existing_directory(path)?,
     };
     let network = network_file_system_of(&directory).filter(|_| !one_host_only)?;
-    let option = match is_drop_in() {
-        true => "`strongroom.one_host_only = true` in softhsm2.conf",
-        false => "`one_host_only = true` in its [[slot]]",
-    };
+    let option = describe_setting(None, "one_host_only");
     Some(format!(
         "the token file is on {network}, where programs on two hosts would corrupt it: put it on a local disk; \
          or, if only this host uses it, set {option}"

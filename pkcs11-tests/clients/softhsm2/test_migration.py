@@ -189,14 +189,25 @@ class Migration(Case):
 
     def test_a_partly_failed_import_names_the_approvers(self):
         self.real.sh(f"{TOOL} --keypairgen --key-type EC:prime256v1 --label key; touch {self.token}/empty.object")
+        self.real.log_in()
+        unused = dict.fromkeys(["sign", "verify", "encrypt", "decrypt", "wrap", "unwrap"], False)
+        self.real.generate(token=True, value_len=32, derive=True, **unused)
         self.sh("""echo a long passphrase >phrase
             for name in a b; do
                 strongroom approver keygen $name --approver-passphrase-file phrase --memory-kib 8 --passes 1 | sed -n 1p >$name.pub
                 strongroom approver add $name --public-key $name.pub
             done""")
         said = self.sh(f"{IMPORT} --approvers a,b --needs 2", fails=True)
-        for text in ["1 of 3", "cannot derive", "needs 2 of these approvers"]:
+        for text in ["2 of 4", "can only derive", "cannot derive", "needs 2 of these approvers"]:
             self.assertIn(text, said)
+
+    def test_advice_names_the_configuration_of_the_drop_in(self):
+        self.real.log_in()
+        self.real.generate(token=True, value_len=32, encrypt=True, wrap=True)
+        self.sh("mv tokens old; mkdir tokens")
+        self.ours.make_token()
+        said = self.sh("STRONGROOM_PASSWORD=1234 strongroom --softhsm2-token one key import softhsm2 old")
+        self.assertIn("strongroom.allow.wrap_and_decrypt", said)
 
     def test_the_sqlite_back_end_is_named(self):
         (self.token / "token.object").rename(self.token / "sqlite3.db")

@@ -117,10 +117,7 @@ impl AllowSwitch {
 
     /// Returns the line that turns the switch on, and where it goes.
     pub fn setting(self) -> String {
-        match super::is_drop_in() {
-            true => format!("`strongroom.allow.{} = true` in softhsm2.conf", self.name()),
-            false => format!("`{} = true` in [slot.allow]", self.name()),
-        }
+        super::describe_setting(Some("allow"), self.name())
     }
 
     /// Whether the switch allows something that FIPS 140-3 does not approve. Such a switch contradicts

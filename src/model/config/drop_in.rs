@@ -15,6 +15,7 @@ pub struct DropInSlot {
 }
 
 static IS_DROP_IN: AtomicBool = AtomicBool::new(false);
+static HAS_SOFTHSM2_CONF: AtomicBool = AtomicBool::new(false);
 
 /// Makes this copy of the code the drop-in, for as long as the process lives.
 pub fn become_drop_in() {
@@ -23,4 +24,19 @@ pub fn become_drop_in() {
 
 pub fn is_drop_in() -> bool {
     IS_DROP_IN.load(Ordering::Relaxed)
+}
+
+/// Makes advice name `softhsm2.conf`, in a command that works on a token of the drop-in and is not the drop-in itself.
+pub fn advise_softhsm2_conf() {
+    HAS_SOFTHSM2_CONF.store(true, Ordering::Relaxed);
+}
+
+/// Returns the line that turns an option on, and where it goes. `table` is the subtable of `[[slot]]` that has it.
+pub fn describe_setting(table: Option<&str>, option: &str) -> String {
+    match (is_drop_in() || HAS_SOFTHSM2_CONF.load(Ordering::Relaxed), table) {
+        (true, Some(table)) => format!("`strongroom.{table}.{option} = true` in softhsm2.conf"),
+        (true, None) => format!("`strongroom.{option} = true` in softhsm2.conf"),
+        (false, Some(table)) => format!("`{option} = true` in [slot.{table}]"),
+        (false, None) => format!("`{option} = true` in its [[slot]]"),
+    }
 }
