@@ -264,3 +264,22 @@ fn cloudhsm_mechanisms_generate_ed25519_and_ml_dsa_keys() {
     let kind = module.attribute(session, pair.public, CKA_KEY_TYPE);
     assert_eq!(kind, Ok(CKK_ML_DSA.to_ne_bytes().to_vec()));
 }
+
+/// pkcs11-tool 0.27 puts CKA_PARAMETER_SET into both templates.
+#[test]
+fn private_template_may_repeat_the_parameters_but_not_contradict_them() {
+    let (fixture, session) = open_fixture_session();
+    let set = |value| number(CKA_PARAMETER_SET, value);
+    for (kind, parameter, other) in [
+        (CKM_ML_DSA_KEY_PAIR_GEN, set(CKP_ML_DSA_65), set(CKP_ML_DSA_44)),
+        (CKM_ML_KEM_KEY_PAIR_GEN, set(CKP_ML_KEM_768), set(CKP_ML_KEM_512)),
+        (CKM_SLH_DSA_KEY_PAIR_GEN, set(CKP_SLH_DSA_SHA2_128F), set(CKP_SLH_DSA_SHA2_128S)),
+        (CKM_EC_KEY_PAIR_GEN, bytes(CKA_EC_PARAMS, P256), bytes(CKA_EC_PARAMS, ED25519)),
+    ] {
+        let public = [parameter];
+        let generate =
+            |private: &[Attribute]| fixture.module.generate_pair(session, kind, &public, private).map(drop);
+        assert_eq!(generate(&public), Ok(()));
+        assert_eq!(generate(&[other]), Err(CKR_TEMPLATE_INCONSISTENT));
+    }
+}

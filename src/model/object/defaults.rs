@@ -187,6 +187,17 @@ pub fn defaults_for_object(
     rows.flat_map(|row| row.defaults).copied()
 }
 
+/// Removes the domain parameters that a private key's template repeats from the public key's, as pkcs11-tool does. A
+/// different value stays, and is refused later.
+pub fn remove_repeated_parameters(public: &Template, private: &mut Template) {
+    private.retain(|entry| {
+        !matches!(
+            entry.0,
+            CKA_PARAMETER_SET | CKA_EC_PARAMS | CKA_PRIME | CKA_BASE | CKA_MODULUS_BITS | CKA_PUBLIC_EXPONENT
+        ) || !public.contains(entry)
+    });
+}
+
 /// Applies safe defaults to a private key's template. If the public key can wrap, the private key may not decrypt,
 /// derive or sign unless the template allows it. Signing is included because a raw RSA signature (CKM_RSA_X_509) is the
 /// same operation as decryption.
