@@ -35,3 +35,16 @@ impl ForkedChild {
         status == 0
     }
 }
+
+/// Closes descriptors 0 to 2, as some daemons do. Only a forked child may call it.
+pub fn close_standard_streams() {
+    for number in 0..3 {
+        // SAFETY: Rust's standard streams tolerate a closed descriptor.
+        unsafe { libc::close(number) };
+    }
+}
+
+pub fn are_standard_streams_closed() -> bool {
+    // SAFETY: only reads a descriptor's flags.
+    (0..3).all(|number| unsafe { libc::fcntl(number, libc::F_GETFD) } == -1)
+}

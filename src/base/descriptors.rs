@@ -2,11 +2,33 @@
 //!
 //! Otherwise the child would keep them open after its parent exits. etcd or a service would then have to maintain dead
 //! connections, and the event queues would never be read.
+//!
+//! No descriptor that the library keeps may have the number of a standard stream. A program that has closed one would
+//! write its messages there.
 
 use crate::lock::locked;
+use rustix::fs::{Mode, OFlags};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::sync::{Mutex, MutexGuard};
+
+const FIRST_ORDINARY_NUMBER: RawFd = 3;
+
+/// Renumbers a new descriptor that has taken the place of a standard stream. That releases POSIX locks on its file.
+pub fn avoid_standard_streams<T: AsFd + From<OwnedFd>>(open: T) -> io::Result<T> {
+    if open.as_fd().as_raw_fd() >= FIRST_ORDINARY_NUMBER {
+        return Ok(open);
+    }
+    Ok(rustix::io::fcntl_dupfd_cloexec(open, FIRST_ORDINARY_NUMBER)?.into())
+}
+
+/// Occupies the free numbers of the standard streams, and those that `is_unwanted` selects, until the result is dropped.
+/// This is for descriptors that cannot be renumbered.
+pub fn reserve_numbers(is_unwanted: impl Fn(RawFd) -> bool) -> Vec<OwnedFd> {
+    let open = || rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
+    let must_avoid = |number| number < FIRST_ORDINARY_NUMBER || is_unwanted(number);
+    std::iter::from_fn(open).take_while(|free| must_avoid(free.as_raw_fd())).collect()
+}
 
 /// A file descriptor, with the device and inode that it referred to when it was opened. These detect reuse of the
 /// descriptor number, which can happen after the application closes all its descriptors.

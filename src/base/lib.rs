@@ -4,6 +4,8 @@
 //! This crate contains no token logic and no cryptography.
 #![forbid(unsafe_code)]
 
+#[cfg(unix)]
+pub mod access;
 pub mod codec;
 #[cfg(unix)]
 pub mod descriptors;

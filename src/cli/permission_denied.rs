@@ -1,16 +1,16 @@
 //! Diagnoses a token file that this account cannot read, typically a shared token named in the system-wide
 //! configuration.
 
-use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 use std::path::Path;
+use strongroom_base::access::{Access, check_access};
 use strongroom_base::hint::{Hint, hint};
 use strongroom_model::config::Config;
 
 /// Returns a description and a remedy if this account lacks permission to open the token's file, and `None` otherwise.
 pub(crate) fn diagnose_unreadable_token(token: &Path) -> Option<(String, Hint)> {
     // Opening and closing the file instead would release the locks that SQLite holds on it in this process.
-    if accessat(CWD, token, Access::READ_OK, AtFlags::EACCESS) != Err(Errno::ACCESS) {
+    if check_access(token, Access::READ_OK) != Err(Errno::ACCESS) {
         return None;
     }
     let found = format!("This account may not read the token {}", token.display());

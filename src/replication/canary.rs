@@ -6,35 +6,14 @@
 //! before them and one after. A program that closes a range of descriptors closes the canaries too.
 
 use std::os::unix::net::UnixDatagram;
-use std::sync::OnceLock;
-use strongroom_base::descriptors::DescriptorRegistration;
+use strongroom_base::descriptors::{DescriptorRegistration, avoid_standard_streams, reserve_numbers};
 use strongroom_base::error::{Error, Result};
 use tokio::runtime::{Builder, Runtime};
 
-/// Builds a tokio runtime with timers and I/O. Fails if the program has closed the file descriptors of the first
-/// runtime in this process.
-///
-/// tokio creates a socket pair for signals with the first runtime, and every later runtime reads from it. If the
-/// program has closed that pair, the descriptor numbers may now refer to the program's own files, and tokio cannot
-/// create a new pair.
+/// Builds a tokio runtime with timers and I/O. Without tokio's feature `signal`, it shares no descriptor with another.
 pub(crate) fn build(builder: &mut Builder) -> Result<Runtime> {
-    static FIRST_RUNTIME_CANARY: OnceLock<DescriptorCanary> = OnceLock::new();
-    let mut build = || builder.enable_all().build().map_err(|error| Error::HostMemory.because(error));
-    match FIRST_RUNTIME_CANARY.get() {
-        Some(first) if first.is_intact() => build(),
-        Some(_) => Err(Error::TokenWriteProtected.because(
-            "this program closed the library's file descriptors, and can no longer reach etcd: run `strongroom \
-             agent` on this host, or close the descriptors before C_Initialize",
-        )),
-        None => {
-            let (canary, runtime) = DescriptorCanary::open_around(build)?;
-            // tokio's signal socket pair stays open in a forked child. So keep the canary sockets open there too, or
-            // the child would conclude that the pair was closed.
-            canary.0.iter().for_each(|(entry, _)| entry.keep_open_in_children());
-            let _ = FIRST_RUNTIME_CANARY.set(canary);
-            Ok(runtime)
-        }
-    }
+    let _standard_streams = reserve_numbers(|_| false);
+    builder.enable_all().build().map_err(|error| Error::HostMemory.because(error))
 }
 
 pub(crate) struct DescriptorCanary(Vec<(DescriptorRegistration, UnixDatagram)>);
@@ -45,6 +24,7 @@ impl DescriptorCanary {
     pub(crate) fn open_around<T>(open: impl FnOnce() -> Result<T>) -> Result<(DescriptorCanary, T)> {
         let socket = || {
             let socket = UnixDatagram::unbound()
+                .and_then(avoid_standard_streams)
                 .and_then(|socket| Ok((DescriptorRegistration::register(&socket)?, socket)));
             socket.map_err(|error| Error::HostMemory.because(error))
         };

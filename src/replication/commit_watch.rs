@@ -8,7 +8,7 @@ use rustix::fs::inotify;
 use std::io::{ErrorKind, Result};
 use std::path::Path;
 use std::time::Duration;
-use strongroom_base::descriptors::DescriptorRegistration;
+use strongroom_base::descriptors::{DescriptorRegistration, avoid_standard_streams};
 use strongroom_store::sync_lock;
 use tokio::net::unix::pipe::Receiver;
 
@@ -28,6 +28,7 @@ struct InotifyWatch {
 impl InotifyWatch {
     fn new(path: &Path) -> Result<InotifyWatch> {
         let events = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
+        let events = avoid_standard_streams(events)?;
         inotify::add_watch(&events, sync_lock::lock_path(path), inotify::WatchFlags::ATTRIB)?;
         let _registration = DescriptorRegistration::register(&events)?;
         // An inotify descriptor is not a pipe, but tokio's pipe reader can read it.

@@ -6,6 +6,7 @@
 use super::etcd_layout::connect_socket;
 use super::name_lookup::{LookupMode, resolve_host_name};
 use hyper_util::rt::TokioIo;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
-use strongroom_base::descriptors::DescriptorRegistration;
+use strongroom_base::descriptors::{DescriptorRegistration, avoid_standard_streams};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::JoinSet;
@@ -120,6 +121,12 @@ fn parse_port(uri: &Uri) -> io::Result<u16> {
 /// The delay before the next address is tried in parallel: the "Connection Attempt Delay" of RFC 8305 §5.
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
+async fn connect_to(address: SocketAddr) -> io::Result<TcpStream> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+    tokio::net::TcpSocket::from_std_stream(avoid_standard_streams(socket)?.into()).connect(address).await
+}
+
 /// Connects to whichever address accepts first, with staggered attempts in the given order.
 async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
@@ -127,7 +134,7 @@ async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     loop {
         let ended = match addresses.next() {
             Some(address) => {
-                attempts.spawn(TcpStream::connect(address));
+                attempts.spawn(connect_to(address));
                 timeout(CONNECTION_ATTEMPT_DELAY, attempts.join_next()).await
             }
             None => Ok(attempts.join_next().await),

@@ -20,6 +20,7 @@ use rustix::fs::{FileType, Mode, OFlags};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use strongroom_base::descriptors::avoid_standard_streams;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_store::create_directory;
@@ -127,7 +128,8 @@ pub fn bind_socket(path: &Path) -> io::Result<UnixListener> {
 /// Connects to a Unix socket whose path may have any length. It does not follow a symbolic link of that name.
 pub async fn connect_socket(path: &Path) -> io::Result<UnixStream> {
     let socket = open_socket(path)?;
-    UnixStream::connect(descriptor_path(&socket)).await
+    let stream = UnixStream::connect(descriptor_path(&socket)).await?;
+    UnixStream::from_std(avoid_standard_streams(stream.into_std()?)?)
 }
 
 fn open_socket(path: &Path) -> io::Result<OwnedFd> {

@@ -7,6 +7,7 @@ use std::fs::{File, Metadata, OpenOptions};
 use std::io::{Result, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use strongroom_base::descriptors::avoid_standard_streams;
 use strongroom_base::path::parent_directory;
 use strongroom_store::create_file;
 
@@ -29,7 +30,7 @@ fn device_and_inode(found: &Metadata) -> (u64, u64) {
 fn open(path: &Path, mode: u32) -> Result<File> {
     // Ignore the error if the file already exists. It is opened below in either case.
     let _ = create_file(path, mode, Some(parent_directory(path)));
-    OpenOptions::new().append(true).create(true).mode(mode).open(path)
+    OpenOptions::new().append(true).create(true).mode(mode).open(path).and_then(avoid_standard_streams)
 }
 
 impl LogSink {

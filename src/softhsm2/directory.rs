@@ -3,12 +3,12 @@
 //! The serial number gives the slot number. It is outside the token's file so that it survives C_InitToken and restores,
 //! and so that C_Initialize opens no token.
 
-use rustix::fs::{Access, AtFlags, CWD, accessat};
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use strongroom_base::access::{Access, check_access};
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::hex;
 use strongroom_base::path::parent_directory;
@@ -46,7 +46,7 @@ pub fn scan(token_directory: &Path) -> Result<TokenDirectories, Failure> {
     let mut found = TokenDirectories::default();
     for path in entries.iter().map(fs::DirEntry::path) {
         // Opening and closing the file instead would release SQLite's locks.
-        match accessat(CWD, path.join(TOKEN_FILE), Access::READ_OK, AtFlags::EACCESS) {
+        match check_access(&path.join(TOKEN_FILE), Access::READ_OK) {
             _ if is_unconverted(&path) => found.unconverted.push(path),
             Ok(()) => found.ours.push(path),
             Err(rustix::io::Errno::NOENT) => {}
@@ -86,7 +86,7 @@ pub fn slot_number(serial: &str) -> u64 {
 
 /// Fails before it deletes a file if the directory itself could not be removed. Subdirectories stay: they have backups.
 pub fn remove_token(directory: &Path) -> io::Result<()> {
-    accessat(CWD, parent_directory(directory), Access::WRITE_OK, AtFlags::EACCESS)?;
+    check_access(parent_directory(directory), Access::WRITE_OK)?;
     fs::remove_file(directory.join(TOKEN_FILE))?;
     let mut is_empty = true;
     for entry in fs::read_dir(directory)? {

@@ -27,6 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use strongroom_base::descriptors::avoid_standard_streams;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_base::warning::print_warning;
@@ -58,7 +59,7 @@ impl Marker {
         // Hardened systems require `NOEXEC_SEAL`; older kernels do not support it.
         let file = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::NOEXEC_SEAL)
             .or_else(|_| memfd_create(name, MemfdFlags::CLOEXEC))?;
-        let file = File::from(file);
+        let file = File::from(avoid_standard_streams(file)?);
         Ok(Marker { file_id: device_and_inode(&file)?, file: Some(file) })
     }
 

@@ -7,12 +7,18 @@ use rustix::fs::OFlags;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
+use strongroom_base::descriptors::avoid_standard_streams;
 use strongroom_base::error::Result;
 
 /// Creates a new file. If `owner_from` is set, the file gets that path's owner, so that files created by root stay
 /// accessible to the token's owner. Fails if the path exists, which prevents symlink attacks.
 pub fn create_file(path: &Path, mode: u32, owner_from: Option<&Path>) -> std::io::Result<File> {
-    let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
+    let file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(path)
+        .and_then(avoid_standard_streams)?;
     copy_owner(&file, owner_from);
     grant_group_access(path);
     Ok(file)

@@ -18,6 +18,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
+use strongroom_base::descriptors::avoid_standard_streams;
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
 
@@ -73,7 +74,12 @@ impl ProcessLock {
         }
         // Ignore the error if the file already exists. It is opened below in either case.
         let _ = create_file(path, 0o600, Some(token));
-        let file = OpenOptions::new().read(true).write(true).open(path).map_err(|e| io_error(path, &e))?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(path)
+            .and_then(avoid_standard_streams)
+            .map_err(|e| io_error(path, &e))?;
         match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(Errno::AGAIN | Errno::ACCESS) => return Ok(None),

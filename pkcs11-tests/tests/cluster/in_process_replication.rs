@@ -7,6 +7,7 @@
 use crate::support::{A, B, TestCluster, shared};
 use cryptoki_sys::*;
 use pkcs11_tests::descriptor_reuse::ApplicationFiles;
+use pkcs11_tests::forked::{ForkedChild, are_standard_streams_closed, close_standard_streams};
 use pkcs11_tests::keys::{P256, bytes, yes};
 use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::wait::{WAIT_TIMEOUT, poll_until_some};
@@ -143,9 +144,34 @@ fn caller_survives_broken_connection() {
     assert_converges_with_agent(hosts);
 }
 
+#[test]
+fn replication_keeps_no_descriptor_of_a_standard_stream() {
+    let hosts = &mut *cluster_without_agent_on_b();
+    for options in [LONG_QUORUM_TIMEOUT, LONG_QUORUM_TIMEOUT_NO_THREAD] {
+        let mut role = Role::start(&hosts.single_host_config(B, options), "role_without_standard_streams");
+        assert_eq!(role.request("write -"), "true", "{options}");
+        role.finish();
+    }
+    assert_converges_with_agent(hosts);
+}
+
+#[test]
+#[ignore = "a role of the test above"]
+fn role_without_standard_streams() {
+    let write = || {
+        close_standard_streams();
+        let module = Module::load();
+        assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
+        let public = [bytes(CKA_EC_PARAMS, P256)];
+        module.generate_pair(module.user(), CKM_EC_KEY_PAIR_GEN, &public, &[yes(CKA_TOKEN)]).expect("a key");
+        // The background thread may have a file open for a moment.
+        poll_until_some("the numbers are free", || are_standard_streams_closed().then_some(true))
+    };
+    serve_requests(|_, _| ForkedChild::start(write).wait_for_success().to_string());
+}
+
 /// Simulates a daemon that closes all file descriptors, including the module's etcd connection and lock file, and
-/// reuses their numbers. The module can no longer reach etcd, but must not damage the daemon's files. A replication
-/// agent can then send its changes.
+/// reuses their numbers. The module connects again, and must not damage the daemon's files.
 ///
 /// The daemon runs without the module's background thread, which would race with the closing of descriptors: see
 /// docs/reference/token-files.md.
@@ -156,7 +182,7 @@ fn a_program_that_reuses_all_descriptors_keeps_its_files() {
     time_key_generation(&mut daemon, "before-closing");
     assert_ne!(daemon.request_number("reuse all"), 0);
     poll_until_some("it has given up the lock", || hosts.replicator_status(B).is_none().then_some(()));
-    assert!(daemon.request("pair without-descriptors").starts_with(&format!("{CKR_TOKEN_WRITE_PROTECTED}:")));
+    assert!(daemon.request("pair without-descriptors").starts_with("0:"));
     hosts.start_agent(B);
     poll_until_some("the agent sends it", || {
         daemon.request("pair after-closing").starts_with("0:").then_some(())

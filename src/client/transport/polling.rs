@@ -10,7 +10,7 @@ use std::io::{Error, ErrorKind, Result};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 #[cfg(unix)]
-use strongroom_base::descriptors::DescriptorRegistration;
+use strongroom_base::descriptors::{DescriptorRegistration, avoid_standard_streams};
 
 /// The delay between starting connection attempts to successive IP addresses: the "Connection Attempt Delay" of RFC
 /// 8305 §5.
@@ -53,6 +53,8 @@ impl ConnectAttempt {
     /// Starts a non-blocking TCP connection to `address`.
     pub(crate) fn start(address: SocketAddr, timeout: Duration) -> Result<ConnectAttempt> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        #[cfg(unix)]
+        let socket = avoid_standard_streams(socket)?;
         let attempt = ConnectAttempt {
             #[cfg(unix)]
             registration: DescriptorRegistration::register(&socket)?,

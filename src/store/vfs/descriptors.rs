@@ -16,10 +16,9 @@
 
 use super::wal_hooks;
 use rusqlite::{Connection, ffi};
-use rustix::fs::{Mode, OFlags};
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int, c_void};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{OwnedFd, RawFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -164,9 +163,7 @@ impl DescriptorTable {
     /// that SQLite still refers to. Renumbering the file afterwards would need a `close`, which releases the process's
     /// POSIX locks on it.
     fn reserve_descriptor_numbers(&self) -> Vec<OwnedFd> {
-        let open = || rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
-        let must_avoid = |fd| fd <= libc::STDERR_FILENO || self.find(fd).is_some();
-        std::iter::from_fn(open).take_while(|free| must_avoid(free.as_raw_fd())).collect()
+        strongroom_base::descriptors::reserve_numbers(|fd| self.find(fd).is_some())
     }
 
     /// Returns a new file offset with which to tag a descriptor. The sequence starts at a random value, so that another

@@ -8,10 +8,12 @@ use std::io::{Error, Result};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use strongroom_base::descriptors::avoid_standard_streams;
 
 /// Connects to a Unix socket. Connecting, reading and writing fail with `WouldBlock` after `timeout` without progress.
 pub fn open(path: &Path, timeout: Duration) -> Result<UnixStream> {
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    let socket = avoid_standard_streams(socket)?;
     let (address, deadline) = (SocketAddrUnix::new(path)?, Instant::now() + timeout);
     // `connect` blocks while the listener's backlog is full. A signal must not restart the timeout.
     loop {
