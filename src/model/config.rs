@@ -27,7 +27,7 @@ pub use cluster::{ClusterConfig, Durability, EtcdConfig, ExternalEtcd, ManagedEt
 pub use drop_in::{DropInSlot, advise_softhsm2_conf, become_drop_in, describe_setting, is_drop_in};
 pub use host_name::{is_same_host, resolve_host_name};
 pub use kms::{KmsAccessRule, KmsConfig, KmsUser, principal_may_use_key};
-pub use password::{parse_password_file, passphrase_spellings, trim_line_endings};
+pub use password::{PasswordSource, parse_password_file, passphrase_spellings, trim_line_endings};
 pub use paths::{base_directory, distrust_environment, variable, variable_even_if_empty};
 pub use remote_slot::{Address, MAX_HOSTS, RemoteSlot};
 pub use service::{ClientConfig, ServiceConfig};
@@ -36,6 +36,7 @@ pub use strongroom_base::text::{read_small, text};
 use file::File;
 use paths::{data_directory, find};
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::warning::print_warning;
@@ -60,6 +61,9 @@ pub struct Config {
     /// `[[slot]]` tables with the option `service`: the slots whose tokens are accessed through a `strongroom serve`
     /// process.
     pub remote: Vec<RemoteSlot>,
+    /// `password_file` or `password_credential`, by the ID of a local or remote slot. They are kept out of the slots, from
+    /// which a service builds its tokens.
+    pub passwords: BTreeMap<u64, PasswordSource>,
     /// `[service]`: the settings of `strongroom serve`, which serves tokens to other processes and machines.
     pub service: ServiceConfig,
     /// `[kms]`: the settings of `strongroom kms serve`, the proxy for AWS KMS.
@@ -241,11 +245,7 @@ pub enum SealConfig {
 impl SealConfig {
     /// Creates the configuration for a systemd credential. Fails if systemd would reject the name.
     pub fn credential(name: &str) -> ConfigResult<SealConfig> {
-        let plain = |c: char| matches!(c, ' '..='~') && !matches!(c, '/' | ':');
-        if !(1..=255).contains(&name.len()) || [".", ".."].contains(&name) || !name.chars().all(plain) {
-            return Err(format!("{name:?} is not a valid credential name"));
-        }
-        let directory = variable("CREDENTIALS_DIRECTORY").map(PathBuf::from);
+        let directory = credential_directory(name)?;
         Ok(SealConfig::Credential { name: name.to_owned(), directory })
     }
 
@@ -259,6 +259,15 @@ impl SealConfig {
             _ => None,
         }
     }
+}
+
+/// Returns the directory in which systemd has put the credential `name`. Fails if systemd would reject that name.
+fn credential_directory(name: &str) -> ConfigResult<Option<PathBuf>> {
+    let plain = |c: char| matches!(c, ' '..='~') && !matches!(c, '/' | ':');
+    if !(1..=255).contains(&name.len()) || [".", ".."].contains(&name) || !name.chars().all(plain) {
+        return Err(format!("{name:?} is not a valid credential name"));
+    }
+    Ok(variable("CREDENTIALS_DIRECTORY").map(PathBuf::from))
 }
 
 /// Where a seal passphrase is read from.

@@ -55,6 +55,9 @@ c_functions! {
     }
 
     fn C_Login(hSession: CK_SESSION_HANDLE, userType: CK_USER_TYPE, pPin: *mut CK_UTF8CHAR, ulPinLen: CK_ULONG) |library| {
+        if ulPinLen == 0 && userType == CKU_USER && let Some(result) = library.login_without_pin(hSession) {
+            return result;
+        }
         library.login(hSession, userType, None, &read_pin(pPin, ulPinLen)?)
     }
 
@@ -67,6 +70,9 @@ c_functions! {
         ulUsernameLen: CK_ULONG,
     ) |library| {
         let name = read_user_name(pUsername, ulUsernameLen)?;
+        if ulPinLen == 0 && userType == CKU_USER && name.is_none() && let Some(result) = library.login_without_pin(hSession) {
+            return result;
+        }
         library.login(hSession, userType, name.as_deref(), &read_pin(pPin, ulPinLen)?)
     }
 

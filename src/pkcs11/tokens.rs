@@ -88,7 +88,11 @@ c_functions! {
         let pInfo = require_non_null(pInfo)?;
         let (info, counts) = library.token_info(slotID)?;
         let mut c_info = build_token_info(&info, counts);
-        if let Some(slot) = &library.token(slotID)?.config().drop_in {
+        let (config, has_password_file) = library.slot_config(slotID)?;
+        if has_password_file {
+            c_info.flags |= CKF_PROTECTED_AUTHENTICATION_PATH;
+        }
+        if let Some(slot) = &config.drop_in {
             drop_in::adapt_token_info(&mut c_info, slot);
         }
         trace::annotate_output(pInfo, || format!("{:?}, flags {:#x}", info.label, c_info.flags));

@@ -131,21 +131,26 @@ impl<'a> RequestExecutor<'a> {
         let word = |index: usize| request.words.get(index).copied().unwrap_or_default();
         let input = request.first_input().unwrap_or_default();
         let client = self.client.caller().enrolled.as_ref().map(|enrolled| &enrolled.client);
+        let mut password_version = None;
         let output = match function {
             Function::KeepLogin if !pin_just_verified => Err(Error::UserNotLoggedIn),
-            Function::KeepLogin => library.make_login_resumable(word(0), |token, login| match client {
-                Some(client) => token.issue_ticket(login, client).map(Some),
-                None => {
-                    let (secret, file) = token.save_resumable_login(login)?;
-                    self.login_files.push(file);
-                    Ok(Some(secret))
+            Function::KeepLogin => library.make_login_resumable(word(0), |token, login| {
+                password_version = (word(1) != 0).then(|| login.credential_version());
+                match client {
+                    Some(client) => token.issue_ticket(login, client).map(Some),
+                    None => {
+                        let (secret, file) = token.save_resumable_login(login)?;
+                        self.login_files.push(file);
+                        Ok(Some(secret))
+                    }
                 }
             }),
             Function::RestoreLogin => {
-                let max_age = self.client.max_login_age();
+                let (max_age, replaced_version) =
+                    (self.client.max_login_age(), request.words.get(2).copied());
                 let authenticate = |token: &Token| match client {
-                    Some(client) => token.log_in_by_ticket(input, client, max_age),
-                    None => token.resume_login(input, max_age),
+                    Some(client) => token.log_in_by_ticket(input, client, max_age, replaced_version),
+                    None => token.resume_login(input, max_age, replaced_version),
                 };
                 library.resume_login(word(0), word(1), authenticate).map(|()| None)
             }
@@ -162,10 +167,14 @@ impl<'a> RequestExecutor<'a> {
             Err(error) => return response.write_error(error),
         };
         response.word(CKR_OK);
-        response.count(output.iter().len());
+        response.count(output.iter().len() + password_version.iter().len());
         if let Some(secret) = output {
             response.word(0);
             response.bytes(&secret);
+        }
+        if let Some(version) = password_version {
+            response.word(word(1));
+            response.bytes(&version.to_le_bytes());
         }
         CKR_OK
     }

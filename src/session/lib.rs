@@ -24,6 +24,7 @@ mod messages;
 mod objects;
 mod operation;
 mod parameter;
+pub mod password_file;
 mod random;
 mod running;
 mod saved_state;

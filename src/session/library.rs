@@ -6,12 +6,13 @@ use super::state::SessionState;
 use super::table::SessionTable;
 use super::{logger, tracer};
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Rank, RwLock};
 use strongroom_crypto as crypto;
-use strongroom_model::config::{Config, RemoteSlot, SlotConfig};
+use strongroom_model::config::{Config, PasswordSource, RemoteSlot, SlotConfig};
 use strongroom_model::token::TokenDetails;
 use strongroom_token::replica::sync::cluster_sync;
 use strongroom_token::{Login, Token};
@@ -27,6 +28,7 @@ pub struct Library {
     pub(super) sessions: SessionTable<SessionState>,
     /// The slots whose tokens are reached through a service. The client crate handles their calls.
     remote: RwLock<Vec<RemoteSlot>>,
+    passwords: RwLock<BTreeMap<u64, PasswordSource>>,
     /// Whether any slot uses a background replication thread, which starts with the slot's first session.
     threads: AtomicBool,
     /// Number of C_Finalize calls. C_WaitForSlotEvent returns when this increases, even if the library has been
@@ -55,6 +57,7 @@ impl Library {
             slots: RwLock::new(Rank::Library, Vec::new()),
             sessions: SessionTable::new(),
             remote: RwLock::new(Rank::Leaf, Vec::new()),
+            passwords: RwLock::new(Rank::Leaf, BTreeMap::new()),
             threads: AtomicBool::new(false),
             finalized: AtomicU64::new(0),
             waiting: std::sync::Mutex::new(()),
@@ -90,9 +93,9 @@ impl Library {
     }
 
     /// Initialises the library for the CLI, with a configuration that is already loaded. Unlike C_Initialize, it sets
-    /// up no logging and starts no replication threads.
+    /// up no logging, starts no replication threads, and ignores the slots' password files.
     pub fn initialize_with_config(config: Config) -> Result<()> {
-        Self::open(false, false, || Ok(config))
+        Self::open(false, false, || Ok(Config { passwords: BTreeMap::new(), ..config }))
     }
 
     /// Initialises the library. With `inherits`, a forked child keeps its parent's configuration. With `threads`,
@@ -108,13 +111,22 @@ impl Library {
         }
         // Check the remote slots too, because a configuration may have no local slots.
         let has_slots = !slots.is_empty() || !library.remote.read().is_empty();
-        let fresh: Vec<_> = if inherits && library.is_inherited_from_parent() && has_slots {
-            slots.iter().map(|slot| slot.for_forked_child()).collect()
+        let mut fresh: Vec<_> = if inherits && library.is_inherited_from_parent() && has_slots {
+            slots.iter().map(|slot| LocalSlot::new(slot.token.config().clone())).collect()
         } else {
             let config = config()?;
             *library.remote.write() = config.remote;
+            *library.passwords.write() = config.passwords;
             config.slots.into_iter().map(LocalSlot::new).collect()
         };
+        // There are old slots only in a forked child.
+        let parents: BTreeMap<_, _> = slots.iter().map(|slot| (slot.token.path(), *slot)).collect();
+        for slot in &mut fresh {
+            slot.password = library.passwords.read().get(&slot.id).cloned();
+            if let Some(parent) = parents.get(slot.token.path()) {
+                slot.inherit(parent);
+            }
+        }
         for slot in fresh.iter().filter(|slot| threads && slot.token.config().syncs_in_background()) {
             slot.needs_replication_thread.store(true, Ordering::Relaxed);
             library.threads.store(true, Ordering::Relaxed);
@@ -131,15 +143,20 @@ impl Library {
     }
 
     /// Implements C_Finalize: stops the library's threads, wakes C_WaitForSlotEvent, and wipes sessions, keys and
-    /// cached password checks. A forked child keeps its parent's configuration, because pkcs11-provider calls
-    /// C_Finalize and then C_Initialize in each worker process.
+    /// cached password checks. A forked child keeps its parent's configuration and the means to resume its login,
+    /// because pkcs11-provider calls C_Finalize and then C_Initialize in each worker process.
     pub fn finalize() -> Result<()> {
         let library = Library::current()?;
         let slots = {
             let mut slots = library.slots.write();
             library.open.store(false, Ordering::Release);
-            let again =
-                |slot: &&LocalSlot| &*Box::leak(Box::new(LocalSlot::new(slot.token.config().clone())));
+            let again = |parent: &&LocalSlot| {
+                let mut slot = LocalSlot::new(parent.token.config().clone());
+                if parent.login_for_child().is_some() {
+                    slot.inherit(parent);
+                }
+                &*Box::leak(Box::new(slot))
+            };
             let kept = if library.is_inherited_from_parent() {
                 slots.iter().map(again).collect()
             } else {
@@ -179,6 +196,19 @@ impl Library {
     /// Returns the configured slots whose tokens are served remotely.
     pub fn remote_slots() -> Vec<RemoteSlot> {
         LIBRARY.remote.read().clone()
+    }
+
+    /// Returns where the program's own slot, local or remote, has its user's PIN.
+    pub fn password_source(&self, slot: u64) -> Option<PasswordSource> {
+        // No fork happens while this lock is held.
+        let _slots = self.slots.read();
+        self.passwords.read().get(&slot).cloned()
+    }
+
+    /// Returns the configuration of a local slot, and whether a login needs no PIN.
+    pub fn slot_config(&self, slot: u64) -> Result<(&'static SlotConfig, bool)> {
+        let slot = self.slot(slot)?;
+        Ok((slot.token.config(), slot.password.is_some()))
     }
 
     /// Marks a service client's library instance as initialised (`true`) or finalised (`false`). Its slots are kept in

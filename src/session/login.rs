@@ -1,13 +1,15 @@
 //! Login, logout and PIN changes. All of an application's sessions on a slot share one login state.
 
 use super::library::Library;
+use super::password_file;
 use super::slot::LocalSlot;
 use super::state::OpenSession;
 use cryptoki_sys::*;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::token::Role;
-use strongroom_token::{Access, Login, NewSecondFactor, Token};
+use strongroom_token::{Access, InheritedLogin, Login, NewSecondFactor, Token};
 
 fn role_for_user_type(user_type: u64) -> Result<Role> {
     match user_type {
@@ -34,6 +36,20 @@ fn warn_if_user_name_omitted(token: &Token, role: Role, pin: &[u8]) {
     }
 }
 
+fn resume_or_log_in(
+    inherited: &InheritedLogin,
+    token: &Token,
+    name: Option<&str>,
+    pin: &[u8],
+) -> Result<Arc<Login>> {
+    let resume = || inherited.resume(token, name, Some(pin));
+    match resume()?.map_or_else(|| token.log_in(Role::User, name, pin), Ok) {
+        // The password may have changed just now.
+        Err(Error::PinIncorrect) => resume()?.ok_or(Error::PinIncorrect),
+        result => result,
+    }
+}
+
 impl Library {
     /// Implements C_Login and C_LoginUser. `user_type` is a CKU_ constant, and `name` is the user name passed to
     /// C_LoginUser.
@@ -43,12 +59,33 @@ impl Library {
             return self.context_specific_login(session, pin);
         }
         let role = role_for_user_type(user_type)?;
-        let result =
-            self.authenticate_and_set_login(session, role, || session.slot.token.log_in(role, name, pin));
+        let result = self.authenticate_and_set_login(session, role, || {
+            let token = &session.slot.token;
+            match session.slot.inherited_login() {
+                Some(inherited) if role == Role::User => resume_or_log_in(&inherited, token, name, pin),
+                _ => token.log_in(role, name, pin),
+            }
+        });
         if result == Err(Error::PinIncorrect) && name.is_none() {
             warn_if_user_name_omitted(&session.slot.token, role, pin);
         }
         result
+    }
+
+    /// Implements a login as CKU_USER without a name or a PIN. Returns `None` unless the session's slot has a password file.
+    pub fn login_without_pin(&self, session: u64) -> Option<Result<()>> {
+        let session = self.session(session).ok()?;
+        let LocalSlot { token, password: Some(source), .. } = session.slot else { return None };
+        Some(self.authenticate_and_set_login(session, Role::User, || {
+            let resumed =
+                session.slot.inherited_login().map_or(Ok(None), |login| login.resume(token, None, None))?;
+            let login = match resumed {
+                Some(login) => login,
+                None => password_file::log_in_with(source, |pin| token.log_in(Role::User, None, pin))?,
+            };
+            login.is_without_pin.store(true, Ordering::Relaxed);
+            Ok(login)
+        }))
     }
 
     /// Logs in the named user for the administration API. Unlike C_Login, it also accepts an auditor.
@@ -106,6 +143,8 @@ impl Library {
         }
         *current = Some(login);
         slot.token.on_login_changed();
+        drop(current);
+        slot.forget_inherited_login();
         Ok(())
     }
 

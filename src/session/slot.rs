@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use strongroom_base::lock::{Rank, RwLock};
-use strongroom_model::config::SlotConfig;
+use strongroom_model::config::{PasswordSource, SlotConfig};
 use strongroom_token::replica::sync::cluster_sync;
-use strongroom_token::{Login, Token};
+use strongroom_token::{InheritedLogin, Login, Token};
 
 /// One slot: its token, and what all its sessions share.
 pub(super) struct LocalSlot {
@@ -15,6 +15,10 @@ pub(super) struct LocalSlot {
     pub counts: RwLock<SessionCounts>,
     /// Whether the slot's first session still has to start the token's replication thread.
     pub needs_replication_thread: AtomicBool,
+    /// Only a slot that C_Initialize has made has one, so a service never logs in a client without a PIN.
+    pub password: Option<PasswordSource>,
+    /// The parent's login, until this process has logged in. Whoever locks it holds `login`, as a fork does.
+    inherited: Option<RwLock<Option<InheritedLogin>>>,
 }
 
 impl LocalSlot {
@@ -22,10 +26,28 @@ impl LocalSlot {
         LocalSlot::from_token(Token::new(config).with_majority_writer(cluster_sync()))
     }
 
-    /// Returns a new slot with the same configuration but no login or sessions, for use in a forked child. See
-    /// [`Token::for_forked_child`].
-    pub(crate) fn for_forked_child(&self) -> LocalSlot {
-        LocalSlot::from_token(self.token.for_forked_child())
+    /// Takes the cached passwords and the means to resume the login from a forked child's copy of its parent's slot.
+    pub(crate) fn inherit(&mut self, parent: &LocalSlot) {
+        self.inherited = parent.login_for_child().map(|login| RwLock::new(Rank::Leaf, Some(login)));
+        self.token.inherit_passwords(&parent.token);
+    }
+
+    pub(crate) fn login_for_child(&self) -> Option<InheritedLogin> {
+        let own = self.login.read().as_deref().and_then(InheritedLogin::of);
+        own.or_else(|| self.inherited_login())
+    }
+
+    pub(crate) fn inherited_login(&self) -> Option<InheritedLogin> {
+        let inherited = self.inherited.as_ref()?;
+        let _login = self.login.read();
+        inherited.read().clone()
+    }
+
+    pub(crate) fn forget_inherited_login(&self) {
+        if let Some(inherited) = &self.inherited {
+            let _login = self.login.read();
+            *inherited.write() = None;
+        }
     }
 
     pub(crate) fn from_token(token: Token) -> LocalSlot {
@@ -35,6 +57,8 @@ impl LocalSlot {
             login: RwLock::new(Rank::Slot, None),
             counts: RwLock::new(Rank::Session, SessionCounts::default()),
             needs_replication_thread: AtomicBool::new(false),
+            password: None,
+            inherited: None,
         }
     }
 
@@ -88,6 +112,7 @@ impl LocalSlot {
     pub(crate) fn close(&self) {
         self.log_out();
         *self.counts.write() = SessionCounts::default();
+        self.forget_inherited_login();
         self.token.close_permanently();
     }
 }

@@ -40,6 +40,7 @@ use crate::records::user::ReadUsers;
 use crate::replica::majority::{AgentOnlyWriter, MajorityWriter};
 pub use accounts::administrators::{Admission, Refusal, Requirement};
 pub use accounts::enrolment::ClientLifetime;
+pub use accounts::inherited_login::InheritedLogin;
 pub use accounts::second_factor::NewSecondFactor;
 use accounts::{LocalFailures, PasswordCache};
 use approvals::ApprovalState;
@@ -183,13 +184,13 @@ impl ForkGuards<'_> {
 }
 
 impl Token {
-    /// Creates a token with the same configuration, for use in a forked child. The password cache is moved to the new
-    /// token, so that a web server's workers do not each run the KDF on the same PIN.
-    pub fn for_forked_child(&self) -> Token {
-        let token = Token::new(SlotConfig::clone(&self.config)).with_majority_writer(self.majority_writer);
-        let password_cache = std::mem::take(&mut *self.verifiers.write());
-        *token.verifiers.write() = password_cache;
-        token
+    /// Moves the password cache from a forked child's copy of its parent's token, so that a web server's workers do not
+    /// each run the KDF on the same PIN.
+    pub fn inherit_passwords(&self, parent: &Token) {
+        let mut cache = std::mem::take(&mut *parent.verifiers.write());
+        // Data versions start again when the file is opened again.
+        cache.logouts.clear();
+        *self.verifiers.write() = cache;
     }
 
     /// Creates the token without accessing its file. The file is opened on first use; if that fails, the next use tries

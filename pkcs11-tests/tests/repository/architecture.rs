@@ -14,7 +14,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "session",
         "admin > application derive dual fork login messages objects random saved_state wrap > keys operation > key_check parameter \
-         > sessions > library > logger state tracer > running sink slot table",
+         > sessions > library > logger state tracer > password_file running sink slot table",
     ),
     ("operations", "batch certificate import > crypto > key > connection parameters"),
     ("cli", "certificate > crypto kms > key > replicate"),

@@ -21,6 +21,7 @@ mod isolation;
 mod metrics;
 mod openings;
 mod prefetch;
+mod programs;
 mod protocol_versions;
 mod quotas;
 mod remote_clients;

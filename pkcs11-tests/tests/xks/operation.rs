@@ -83,6 +83,20 @@ fn password_file_must_be_private() {
 }
 
 #[test]
+fn password_file_of_the_slot_is_ignored() {
+    let fixture = KeyStore::new();
+    fixture.configure("[[kms.user]]\nname = \"user\"\n");
+    let config = String::from_utf8(fixture.vault.read("strongroom.toml")).expect("text");
+    fixture
+        .vault
+        .write("strongroom.toml", config.replace("[[slot]]", "[[slot]]\npassword_file = 'password'"));
+    fixture.vault.write("password", "battery-staple");
+    set_mode(&fixture, "password", 0o600);
+    let output = Proxy::try_start(command_without_password(&fixture), &fixture.certificates).err();
+    assert!(output.expect("startup should fail without a password").contains("kms-user"));
+}
+
+#[test]
 fn password_is_read_from_a_systemd_credential() {
     let fixture = KeyStore::new();
     fixture.configure("[[kms.user]]\nname = \"user\"\n");

@@ -1,11 +1,12 @@
 //! Login state on the client. The client keeps a secret with which it can resume the login at any host, without the
 //! PIN.
 
-use crate::cluster::HostIndex;
+use crate::cluster::{HostIndex, MAX_HOSTS};
 use crate::pkcs11::connection::{
     CallError, ConnectionPool, RequestBatch, Tolerance, host_index_of_application,
 };
 use crate::pkcs11::hosts::Destination;
+use crate::pkcs11::inherited_login::{PresentedPin, SealedLogin};
 use crate::pkcs11::objects::ReportedObject;
 use crate::pkcs11::recovery::{
     AttemptResult, PLACEHOLDER_BUFFER_ADDRESS, RemoteApplication, build_request, build_request_with_input,
@@ -13,6 +14,7 @@ use crate::pkcs11::recovery::{
 use crate::pkcs11::routing::Route;
 use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
 use cryptoki_sys::*;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
@@ -28,6 +30,8 @@ pub(crate) struct ClientLogin {
     /// The secret with which the client can restore this login on any host without the PIN. `None` if the service does
     /// not support that.
     secret: Option<Vec<u8>>,
+    /// For forked children. Only a user's login has it.
+    sealed: Option<Arc<SealedLogin>>,
     /// The sequence number of this login, starting at 1. A PIN change also gets a new number.
     number: u64,
     /// The sequence number of the original login, before any PIN change.
@@ -36,6 +40,12 @@ pub(crate) struct ClientLogin {
 }
 
 impl ClientLogin {
+    /// [`ClientSlotState::set_login`] gives it its numbers.
+    fn new(user_type: CK_USER_TYPE) -> ClientLogin {
+        let check = LoginCheckSchedule::from_now();
+        ClientLogin { user_type, secret: None, sealed: None, number: u64::MAX, first_number: u64::MAX, check }
+    }
+
     pub(crate) fn is_resumable(&self) -> bool {
         self.secret.is_some()
     }
@@ -79,6 +89,30 @@ impl ClientSlotState {
             let now = Instant::now();
             (login.check.last_response, login.check.not_before) = (now, now);
         }
+    }
+
+    pub(crate) fn login_for_child(&self) -> Option<Arc<SealedLogin>> {
+        self.login.as_ref().map_or(&self.inherited_login, |login| &login.sealed).clone()
+    }
+
+    /// Records the login that a call has made or renewed in this `application`.
+    fn set_login(&mut self, application: u64, mut login: ClientLogin) -> Result<()> {
+        self.logins += 1;
+        login.number = self.logins;
+        login.first_number = login.first_number.min(login.number);
+        login.check = LoginCheckSchedule::from_now();
+        if let Some(application) = self.application(application) {
+            application.login = Some(login.number);
+        }
+        // Another thread may have closed all sessions meanwhile.
+        if self.sessions.is_empty() {
+            return Err(Error::SessionHandleInvalid);
+        }
+        self.objects.record_login_change(application, false);
+        self.login = Some(login);
+        self.inherited_login = None;
+        self.has_lost_login = false;
+        Ok(())
     }
 
     pub(crate) fn user_type(&self) -> Option<CK_USER_TYPE> {
@@ -141,7 +175,88 @@ impl Slot {
         if call.argument_error.is_none() && matches!(user_type, CKU_SO | CKU_USER) {
             self.check_may_log_in(call.session, user_type)?;
         }
-        self.call_and_store_login_secret(call, deliver, user_type, None)
+        let presented = PresentedPin::of(&call.request)
+            .filter(|_| user_type == CKU_USER && call.argument_error.is_none());
+        let session = call.session;
+        let resume = |only_if_changed| {
+            presented.map_or(Ok(false), |pin| self.resume_inherited_login(session, pin, only_if_changed))
+        };
+        // A PIN that is still right makes a login of its own, which `login_hours` counts from now.
+        if resume(true)? {
+            return Ok(CKR_OK);
+        }
+        match self.call_and_store_login_secret(call, deliver, ClientLogin::new(user_type), presented)? {
+            // The password has changed just now, or the service is too old to say so.
+            CKR_PIN_INCORRECT if resume(false)? => Ok(CKR_OK),
+            code => Ok(code),
+        }
+    }
+
+    /// Implements a login as CKU_USER without a name or a PIN. `with_pin` calls its argument with the slot's own.
+    pub fn log_in_without_pin(
+        &self,
+        session: u64,
+        with_pin: impl FnOnce(&dyn Fn(&[u8]) -> Result<()>) -> Result<()>,
+    ) -> Result<()> {
+        locked(&self.state).session(session)?;
+        let _login_guard = locked(&self.login_change);
+        self.check_may_log_in(Some(session), CKU_USER)?;
+        let none = PresentedPin::default();
+        if !self.resume_inherited_login(Some(session), none, false)? {
+            with_pin(&|pin| {
+                let words = vec![0, CKU_USER, PLACEHOLDER_BUFFER_ADDRESS, pin.len() as u64];
+                let request = build_request_with_input(Function::C_Login, words, pin);
+                let call = &mut Call::new(Function::C_Login, request, Some(session));
+                match self.call_and_store_login_secret(
+                    call,
+                    &mut |_| Ok(()),
+                    ClientLogin::new(CKU_USER),
+                    Some(none),
+                )? {
+                    CKR_OK => Ok(()),
+                    code => Err(Error::of(code)),
+                }
+            })?;
+        }
+        locked(&self.state).prefetched.invalidate();
+        Ok(())
+    }
+
+    /// Returns whether this forked child now has its parent's login.
+    fn resume_inherited_login(
+        &self,
+        session: Option<u64>,
+        presented: PresentedPin<'_>,
+        only_if_changed: bool,
+    ) -> Result<bool> {
+        let Some(sealed) = locked(&self.state).inherited_login.clone() else { return Ok(false) };
+        let Some(secret) = sealed.open(presented) else { return Ok(false) };
+        let words = match (only_if_changed, sealed.password_version) {
+            (false, _) => vec![0, CKU_USER],
+            (true, Some(version)) => vec![0, CKU_USER, version],
+            (true, None) => return Ok(false),
+        };
+        let request = build_request_with_input(Function::RestoreLogin, words, &secret);
+        let mut call = Call::new(Function::RestoreLogin, request, session);
+        for _ in 0..MAX_HOSTS {
+            let code = self.call(&mut call, &mut |_| Ok(()))?;
+            if code == CKR_OK {
+                let login = ClientLogin {
+                    secret: Some(secret.clone()),
+                    sealed: Some(sealed),
+                    ..ClientLogin::new(CKU_USER)
+                };
+                return locked(&self.state).set_login(call.application, login).map(|()| true);
+            } else if !self.avoids_lagging_host(code, call.application) {
+                break;
+            }
+        }
+        Ok(false)
+    }
+
+    /// Turns to another host if the user or their password has not been replicated to this one yet, or its clock is ahead.
+    fn avoids_lagging_host(&self, code: CK_RV, application: u64) -> bool {
+        matches!(code, CKR_PENDING | CKR_FUNCTION_FAILED) && self.hosts.try_avoid(application)
     }
 
     /// Checks that the client's sessions and login state allow this login. These checks do not send the PIN, so they
@@ -173,47 +288,42 @@ impl Slot {
     /// secret for restoring the login on other hosts.
     pub(crate) fn change_pin(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let _login_guard = locked(&self.login_change);
-        let login = locked(&self.state).login.as_ref().map(|login| (login.user_type, login.first_number));
+        let login = locked(&self.state).login.clone();
         match login {
-            Some((user_type, first)) => {
-                self.call_and_store_login_secret(call, deliver, user_type, Some(first))
-            }
+            Some(login) => self.call_and_store_login_secret(call, deliver, login, None),
             None => self.call(call, deliver),
         }
     }
 
     /// Makes a call that logs in or changes a PIN, and fetches the secret for restoring that login in the same round
-    /// trip. For a PIN change, `first_number` is the sequence number of the original login. For a new login it is
-    /// `None`.
+    /// trip. With `presented`, forked children can resume the login.
     fn call_and_store_login_secret(
         &self,
         call: &mut Call<'_>,
         deliver: OutputCallback<'_>,
-        user_type: CK_USER_TYPE,
-        first_number: Option<u64>,
+        mut login: ClientLogin,
+        presented: Option<PresentedPin<'_>>,
     ) -> Result<CK_RV> {
-        call.follow_up =
-            Some(Request { wants_trailer: true, ..build_request(Function::KeepLogin, vec![0], 0) });
+        call.follow_up = Some(Request {
+            wants_trailer: true,
+            ..build_request(Function::KeepLogin, vec![0, PLACEHOLDER_BUFFER_ADDRESS], 0)
+        });
         let code = self.call(call, deliver)?;
         if code != CKR_OK {
             return Ok(code);
         }
         let kept = Response::parse(&call.follow_up_response).ok().filter(|response| response.code == CKR_OK);
-        let secret = kept.as_ref().and_then(|response| response.output_at(0)).map(<[u8]>::to_vec);
+        let output_at = |address| kept.as_ref()?.output_at(address);
+        login.secret = output_at(0).map(<[u8]>::to_vec);
+        if let Some((presented, secret)) = presented.zip(output_at(0)) {
+            let version = output_at(PLACEHOLDER_BUFFER_ADDRESS)
+                .and_then(<[u8]>::first_chunk)
+                .copied()
+                .map(u64::from_le_bytes);
+            login.sealed = SealedLogin::new(presented, secret, version).ok().map(Arc::new);
+        }
         let mut state = locked(&self.state);
-        state.logins += 1;
-        let number = state.logins;
-        if let Some(application) = state.application(call.application) {
-            application.login = Some(number);
-        }
-        // Another thread may have closed all sessions meanwhile.
-        if state.sessions.is_empty() {
-            return Err(Error::SessionHandleInvalid);
-        }
-        state.objects.record_login_change(call.application, false);
-        let (first_number, check) = (first_number.unwrap_or(number), LoginCheckSchedule::from_now());
-        state.login = Some(ClientLogin { user_type, secret, number, first_number, check });
-        state.has_lost_login = false;
+        state.set_login(call.application, login)?;
         let resealed =
             kept.iter().flat_map(|response| &response.trailer).flat_map(|trailer| &trailer.objects);
         state.store_objects(
@@ -256,8 +366,7 @@ impl Slot {
             }
             None => CKR_USER_NOT_LOGGED_IN,
         };
-        // The user or their password has not been replicated to this host yet, or its clock is ahead of the others.
-        if matches!(code, CKR_PENDING | CKR_FUNCTION_FAILED) && self.hosts.try_avoid(id) {
+        if self.avoids_lagging_host(code, id) {
             return Err(CallError::ApplicationEnded);
         }
         let mut state = locked(&self.state);

@@ -13,7 +13,7 @@
 //! | `recovery`, `remote_sessions`, `replay` | rebuild that state at a host |
 //! | `deferral`, `destruction`, `accepted_calls` | calls that are answered without a round trip, and the record that makes this safe |
 //! | `prefetch` | read-ahead, and a short-lived cache of attributes, searches for issuers and mechanisms |
-//! | `fork` | the process-wide locks that a fork holds |
+//! | `fork`, `inherited_login` | the process-wide locks that a fork holds, and the login that a child can resume |
 
 mod accepted_calls;
 mod attempt;
@@ -24,6 +24,7 @@ mod destruction;
 pub mod fork;
 mod hosts;
 mod idempotency;
+mod inherited_login;
 mod login;
 mod objects;
 mod operation_journal;

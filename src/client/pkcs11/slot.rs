@@ -9,6 +9,7 @@ use crate::pkcs11::connection::CallError;
 use crate::pkcs11::destruction::PendingDestructions;
 use crate::pkcs11::hosts::{LoadBalancer, MachineId};
 use crate::pkcs11::idempotency::IdempotencyKeyGenerator;
+use crate::pkcs11::inherited_login::SealedLogin;
 use crate::pkcs11::login::ClientLogin;
 use crate::pkcs11::objects::SessionObjects;
 use crate::pkcs11::operation_state::SavedOperationState;
@@ -53,6 +54,8 @@ pub struct ClientSlotState {
     pub(crate) spare: Vec<(CK_FLAGS, RemoteSession)>,
     pub(crate) applications: [Option<RemoteApplication>; MAX_HOSTS],
     pub(crate) login: Option<ClientLogin>,
+    /// The parent's login, from a forked child's C_Initialize until it has logged in.
+    pub(crate) inherited_login: Option<Arc<SealedLogin>>,
     /// The number of logins that the program has made so far.
     pub(crate) logins: u64,
     /// Whether the login ended without a C_Logout, and the program has not logged in or out since. Calls must then
@@ -161,14 +164,22 @@ impl<'a> Call<'a> {
 impl ClientSlotState {
     /// Forgets all sessions, and the login and the session objects with them.
     pub(crate) fn clear_sessions(&mut self) {
-        let ClientSlotState { logins, generation, changes, saved, was_initially_present, .. } =
-            std::mem::take(self);
+        let ClientSlotState {
+            logins,
+            generation,
+            changes,
+            saved,
+            was_initially_present,
+            inherited_login,
+            ..
+        } = std::mem::take(self);
         *self = ClientSlotState {
             logins,
             generation: generation + 1,
             changes,
             saved,
             was_initially_present,
+            inherited_login,
             ..ClientSlotState::default()
         };
     }
@@ -196,6 +207,7 @@ impl Slot {
         let state = ClientSlotState {
             sessions: sessions.collect(),
             login: parent.login.clone(),
+            inherited_login: parent.inherited_login.clone(),
             logins: parent.logins,
             has_lost_login: parent.has_lost_login,
             objects: parent.objects.for_child(),
@@ -243,6 +255,20 @@ impl Slot {
         build_request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0).write(&mut last);
         self.hosts.pools.iter().for_each(|service| service.end_application(last.written()));
         self.wipe();
+    }
+
+    /// Like [`Slot::disconnect`], but keeps what [`Slot::inherit_login`] takes.
+    pub fn disconnect_in_child(&self) {
+        let login = locked(&self.state).login_for_child();
+        self.disconnect();
+        locked(&self.state).inherited_login = login;
+    }
+
+    /// Lets a forked child resume the login that its parent has in the same slot.
+    pub fn inherit_login<'a>(&self, mut parents: impl Iterator<Item = &'a Slot>) {
+        let parent = parents.find(|parent| parent.config == self.config);
+        let login = parent.and_then(|parent| locked(&parent.state).login_for_child());
+        locked(&self.state).inherited_login = login;
     }
 
     /// Discards the sessions and the login in this process only.

@@ -7,11 +7,11 @@ use super::kms::RawKmsConfig;
 use super::paths::{data_directory, resolve_path, variable};
 use super::service::{RawServiceAddresses, RawServiceConfig};
 use super::{
-    Address, Config, ConfigResult, Defaults, KdfCost, PassphraseSource, RemoteSlot, ResetPolicy, SealConfig,
-    SlotConfig,
+    Address, Config, ConfigResult, Defaults, KdfCost, PassphraseSource, PasswordSource, RemoteSlot,
+    ResetPolicy, SealConfig, SlotConfig,
 };
 use serde::Deserialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use toml::Value;
@@ -47,9 +47,16 @@ impl Config {
     /// Builds the configuration from a parsed file. Relative paths are resolved against `directory`.
     pub(super) fn from_file(file: File, directory: &Path) -> ConfigResult<Config> {
         let (mut slots, mut remote) = (Vec::new(), Vec::new());
+        let mut passwords = BTreeMap::new();
         let has_no_slots = file.slot.is_empty();
         let file_slots = if has_no_slots { vec![RawSlotConfig::default()] } else { file.slot };
         for (position, slot) in file_slots.into_iter().enumerate() {
+            let password = PasswordSource::new(
+                slot.password_file.as_deref(),
+                slot.password_credential.as_deref(),
+                directory,
+            )?;
+            passwords.extend(password.map(|source| (slot.id.unwrap_or(position as u64), source)));
             match slot.to_remote_slot(position, directory)? {
                 Some(slot) => remote.push(slot),
                 None => slots.push(slot.validate(position, directory)?),
@@ -79,6 +86,7 @@ impl Config {
             slots,
             has_default_slot: has_no_slots,
             remote,
+            passwords,
             service: file.service.validate(directory)?,
             kms: file.kms.validate(directory)?,
         })
@@ -101,6 +109,8 @@ struct RawSlotConfig {
     #[serde(default)]
     removable: bool,
     default_user: Option<String>,
+    password_file: Option<PathBuf>,
+    password_credential: Option<String>,
     default_officer: Option<String>,
     max_failures: Option<u32>,
     min_pin_length: Option<usize>,
@@ -231,6 +241,8 @@ impl RawSlotConfig {
         let only = RawSlotConfig {
             id: self.id,
             removable: self.removable,
+            password_file: self.password_file.clone(),
+            password_credential: self.password_credential.clone(),
             service: self.service.clone(),
             service_slot: self.service_slot,
             service_prefetch: self.service_prefetch,
@@ -241,7 +253,7 @@ impl RawSlotConfig {
         };
         if *self != only {
             return Err(
-                "a remote slot accepts only `id`, `removable` and the options that begin with `service`"
+                "a remote slot accepts only `id`, `removable` and the options that begin with `service` or `password`"
                     .into(),
             );
         }

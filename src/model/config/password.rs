@@ -1,9 +1,51 @@
-//! Parses a password or passphrase from the contents of a file, and lists the encodings of a passphrase.
+//! Passwords and passphrases in files: where a slot has one, how it is parsed, and the encodings of a passphrase.
 
-use super::text;
+use super::{ConfigResult, credential_directory, paths::resolve_path, text};
+use std::path::{Path, PathBuf};
 use strongroom_crypto::Secret;
 use unicode_normalization::UnicodeNormalization;
 use zeroize::Zeroizing;
+
+/// Where the library finds the user's PIN if a program gives none. Services and commands never read it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PasswordSource {
+    /// `password_file`
+    File(PathBuf),
+    /// `password_credential`. `directory` is `$CREDENTIALS_DIRECTORY`, if that is set.
+    Credential { name: String, directory: Option<PathBuf> },
+}
+
+impl PasswordSource {
+    pub(super) fn new(
+        file: Option<&Path>,
+        credential: Option<&str>,
+        directory: &Path,
+    ) -> ConfigResult<Option<PasswordSource>> {
+        Ok(match (file, credential) {
+            (None, None) => None,
+            (Some(file), None) => {
+                // The program may have changed its working directory when it logs in.
+                let path = std::path::absolute(resolve_path(directory, file));
+                Some(PasswordSource::File(path.map_err(|error| format!("password_file: {error}"))?))
+            }
+            (None, Some(name)) => {
+                Some(PasswordSource::Credential { name: name.into(), directory: credential_directory(name)? })
+            }
+            (Some(_), Some(_)) => {
+                return Err("a slot accepts only one of password_file and password_credential".into());
+            }
+        })
+    }
+}
+
+impl std::fmt::Display for PasswordSource {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            PasswordSource::File(path) => write!(to, "password_file {}", path.display()),
+            PasswordSource::Credential { name, .. } => write!(to, "password_credential {name}"),
+        }
+    }
+}
 
 /// Extracts the password from a file's contents, and strips trailing line endings. The file may have a byte-order mark
 /// or be in UTF-16. Contents that are not valid text are used as raw bytes.

@@ -15,9 +15,10 @@ use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_client::pkcs11::is_session_object;
 use strongroom_client::pkcs11::slot::{Call, ClientSlotState, Slot};
 use strongroom_crypto::guarded::heap;
-use strongroom_model::config::RemoteSlot;
+use strongroom_model::config::{PasswordSource, RemoteSlot};
 use strongroom_protocol::function::Function;
 use strongroom_protocol::native::Request;
+use strongroom_session::{Library, password_file};
 
 /// The bit position of the highest byte of a session handle. For a remote session, that byte is the 1-based index of
 /// its remote slot, and the lower bits are a counter. For a local session, the byte is 0.
@@ -29,6 +30,8 @@ struct RemoteClient {
     /// The value of `FORK_COUNT` when this client was created. A different value means that the process has forked
     /// since.
     forks: u64,
+    /// The value of `FORK_COUNT` at C_Initialize.
+    forks_at_initialize: u64,
     slots: Vec<Slot>,
 }
 
@@ -44,10 +47,14 @@ pub(crate) fn record_fork() {
 /// may still use it.
 static CLIENT: AtomicPtr<RemoteClient> = AtomicPtr::new(null_mut());
 
+/// The client that a forked child has inherited and finalised, until its own C_Initialize takes the logins from it.
+static FINALIZED_CLIENT: AtomicPtr<RemoteClient> = AtomicPtr::new(null_mut());
+
 impl RemoteClient {
     fn new(slots: impl Iterator<Item = RemoteSlot>) -> RemoteClient {
         let slots = slots.map(|config| Slot::new(config, heap::check_allocation)).collect();
-        RemoteClient { forks: FORK_COUNT.load(Ordering::Relaxed), slots }
+        let forks = FORK_COUNT.load(Ordering::Relaxed);
+        RemoteClient { forks, forks_at_initialize: forks, slots }
     }
 
     /// Returns this process's client, if it has remote slots.
@@ -61,7 +68,7 @@ impl RemoteClient {
         // state inherited from the parent is wiped.
         let slots = client.slots.iter().map(Slot::for_child).collect();
         let own = install_client(
-            RemoteClient { forks: FORK_COUNT.load(Ordering::Relaxed), slots },
+            RemoteClient { forks: FORK_COUNT.load(Ordering::Relaxed), slots, ..*client },
             std::ptr::from_ref(client),
         );
         client.slots.iter().for_each(Slot::wipe);
@@ -113,21 +120,32 @@ pub(crate) fn after_fork() {
 /// Sets up the configured remote slots, for C_Initialize.
 pub fn initialize(slots: Vec<RemoteSlot>) {
     // Discard any existing client, which a forked child may have inherited from its parent.
-    CLIENT.store(null_mut(), Ordering::Release);
+    let earlier = [&CLIENT, &FINALIZED_CLIENT].map(|client| client.swap(null_mut(), Ordering::AcqRel));
+    // SAFETY: each is either NULL or points to a client that is never freed.
+    let parents =
+        earlier.iter().filter_map(|client| unsafe { client.as_ref() }).flat_map(|client| &client.slots);
     if !slots.is_empty() {
         intercept_calls();
         #[cfg(target_env = "gnu")]
         strongroom_client::transport::dns_cache::set_short_timeout_wrapper(
             crate::dns_timeout::with_short_dns_timeout,
         );
-        install_client(RemoteClient::new(slots.into_iter()), null_mut());
+        let client = RemoteClient::new(slots.into_iter());
+        client.slots.iter().for_each(|slot| slot.inherit_login(parents.clone()));
+        install_client(client, null_mut());
     }
+    parents.for_each(Slot::wipe);
 }
 
 /// Disconnects from all services, which closes this process's sessions and logins there. Called by C_Finalize.
 pub fn finalize() {
     if let Some(client) = RemoteClient::current() {
-        client.slots.iter().for_each(|slot| slot.disconnect());
+        if client.forks == client.forks_at_initialize {
+            client.slots.iter().for_each(Slot::disconnect);
+        } else {
+            client.slots.iter().for_each(Slot::disconnect_in_child);
+            FINALIZED_CLIENT.store(std::ptr::from_ref(client).cast_mut(), Ordering::Release);
+        }
         CLIENT.store(null_mut(), Ordering::Release);
     }
 }
@@ -199,9 +217,17 @@ fn call(
         unsafe {
             (&raw mut (*info).ulSessionCount).write_unaligned(all as CK_ULONG);
             (&raw mut (*info).ulRwSessionCount).write_unaligned(can_write as CK_ULONG);
+            if find_password_source(slot).is_some() {
+                let flags = &raw mut (*info).flags;
+                flags.write_unaligned(flags.read_unaligned() | CKF_PROTECTED_AUTHENTICATION_PATH);
+            }
         }
     }
     Ok(code)
+}
+
+fn find_password_source(slot: &Slot) -> Option<PasswordSource> {
+    Library::current().ok()?.password_source(slot.config.id)
 }
 
 /// Sends a call to the slot's service, and copies the response into the caller's memory.
@@ -241,8 +267,8 @@ fn forward_to_service(
     })
 }
 
-/// Handles the session and search calls that the client can answer from its own state, without contacting the service.
-/// Returns `None` if the call must go to the service.
+/// Handles the session and search calls that the client can answer from its own state, without contacting the service,
+/// and a login from the password file. Returns `None` if the call must go to the service as it is.
 fn handle_from_client_state(
     position: u64,
     slot: &Slot,
@@ -260,6 +286,12 @@ fn handle_from_client_state(
             // SAFETY: this is the caller's output pointer for the handle, which is not NULL.
             slot.open_session(own, word(1))
                 .map(|()| unsafe { write_output(word(4), own as CK_SESSION_HANDLE) })
+        }
+        Function::C_Login | Function::C_LoginUser
+            if word(3) == 0 && word(1) == CKU_USER && (function == Function::C_Login || word(5) == 0) =>
+        {
+            let source = find_password_source(slot)?;
+            slot.log_in_without_pin(word(0), |log_in| password_file::log_in_with(&source, log_in))
         }
         Function::C_CloseSession => slot.close_session(word(0)),
         Function::C_CloseAllSessions => {

@@ -7,6 +7,7 @@ pub(crate) mod clients;
 pub(super) mod enrolment;
 mod failures;
 mod host_key;
+pub(super) mod inherited_login;
 pub(super) mod locks;
 pub(crate) mod officers;
 mod password_cache;

@@ -21,7 +21,7 @@ const MAX_CACHED_WRONG_PASSWORDS: usize = 8;
 #[derive(Default)]
 pub(crate) struct PasswordCache {
     process_key: Option<Secret>,
-    correct_passwords: HashMap<Id, (u64, Vec<u8>)>,
+    correct_passwords: HashMap<Id, CorrectPassword>,
     /// The KEKs of the most recent wrong passwords, so that a retry loop with a stale PIN does not run Argon2id each
     /// time.
     wrong_passwords: HashMap<Id, VecDeque<(KdfParams, Vec<u8>)>>,
@@ -34,6 +34,13 @@ pub(crate) struct PasswordCache {
     /// at the time of reading.
     pub(crate) logouts: HashMap<Id, (i64, u64)>,
     pub(crate) recent: RecentAuditEvents,
+}
+
+struct CorrectPassword {
+    credential_version: u64,
+    sealed_kek: Vec<u8>,
+    /// The user's keys under that KEK, which the record no longer has after a password change.
+    wrapped_keys: Vec<u8>,
 }
 
 /// Identifies a group of failed logins that are not stored yet: the user id, the `strictness` value in the user's
@@ -57,12 +64,23 @@ impl PasswordCache {
 
     /// Returns the cached KEK, if this password was verified before and has not been changed since.
     pub(crate) fn cached_kek(&self, user: &User, password: &[u8]) -> Option<Secret> {
-        let (credential, sealed) = self.correct_passwords.get(&user.header.id)?;
-        if *credential != user.credential_version {
+        let known = self.correct_passwords.get(&user.header.id)?;
+        if known.credential_version != user.credential_version {
             return None;
         }
         let key = Self::derive_cache_key(self.process_key.as_ref()?, user.header.id, password);
-        user_keys::unwrap(&key, b"verifier", sealed).ok()
+        user_keys::unwrap(&key, b"verifier", &known.sealed_kek).ok()
+    }
+
+    /// Returns the user's keys of that time, if this password was verified before and has been changed since.
+    pub(super) fn keys_of_replaced_password(&self, user: &User, password: &[u8]) -> Option<UserKeys> {
+        let known = self
+            .correct_passwords
+            .get(&user.header.id)
+            .filter(|known| known.wrapped_keys != user.wrapped_keys)?;
+        let key = Self::derive_cache_key(self.process_key.as_ref()?, user.header.id, password);
+        let kek = user_keys::unwrap(&key, b"verifier", &known.sealed_kek).ok()?;
+        UserKeys::unwrap(&kek, &known.wrapped_keys).ok()
     }
 
     /// Returns the cached KEK of a wrong password, for the user's current salt and KDF cost.
@@ -80,9 +98,13 @@ impl PasswordCache {
         password: &[u8],
         kek: &Secret,
     ) -> Result<bool> {
-        let sealed = self.encrypt_kek(user, password, kek)?;
-        let before = self.correct_passwords.insert(user.header.id, (user.credential_version, sealed));
-        Ok(before.is_none_or(|(credential, _)| credential != user.credential_version))
+        let known = CorrectPassword {
+            credential_version: user.credential_version,
+            sealed_kek: self.encrypt_kek(user, password, kek)?,
+            wrapped_keys: user.wrapped_keys.clone(),
+        };
+        let before = self.correct_passwords.insert(user.header.id, known);
+        Ok(before.is_none_or(|before| before.credential_version != user.credential_version))
     }
 
     pub(crate) fn cache_wrong_password(&mut self, user: &User, password: &[u8], kek: &Secret) -> Result<()> {

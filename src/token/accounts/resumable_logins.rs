@@ -42,6 +42,15 @@ fn derive_login_file_key(secret: &[u8], store: &Store, header: &[u8]) -> Secret 
     derive::hkdf_sha256(&store.token_id().0, secret, &[b"strongroom kept login", header].concat(), 32)
 }
 
+/// Fails with `UserNotLoggedIn` if the user's password still has this version. A forked child asks for that, because it
+/// prefers a login of its own, but must not try a stale PIN.
+pub(super) fn check_password_replaced(store: &Store, user: Id, version: Option<u64>) -> Result<()> {
+    if version.is_some() && store.user(user)?.map(|user| user.credential_version) == version {
+        return Err(Error::UserNotLoggedIn);
+    }
+    Ok(())
+}
+
 impl Token {
     fn login_directory(&self) -> PathBuf {
         self.config.path.with_extension("logins")
@@ -110,7 +119,12 @@ impl Token {
 
     /// Resumes a saved login from its secret. Fails with `UserNotLoggedIn` if the login is no longer valid: the user
     /// was deleted, locked or logged out, has new keys, or logged in more than `max_age` ago.
-    pub fn resume_login(&self, secret: &[u8], max_age: Option<Duration>) -> Result<Arc<Login>> {
+    pub fn resume_login(
+        &self,
+        secret: &[u8],
+        max_age: Option<Duration>,
+        replaced_version: Option<u64>,
+    ) -> Result<Arc<Login>> {
         let store = self.store()?;
         let file = std::fs::read(self.login_file_path(secret)).map_err(|error| match error.kind() {
             ErrorKind::NotFound => Error::UserNotLoggedIn,
@@ -127,6 +141,7 @@ impl Token {
         let id = parse_login_file_user(&file, &boot).filter(|_| !is_expired).ok_or(Error::UserNotLoggedIn)?;
         let keys = UserKeys::unwrap(&derive_login_file_key(secret, &store, header), keys)
             .map_err(|_| Error::UserNotLoggedIn)?;
+        check_password_replaced(&store, id, replaced_version)?;
         self.restore_login(&store, id, keys, age, logouts, AuthenticationMethod::ResumableLogin)
     }
 

@@ -4,6 +4,7 @@
 //! of them can decrypt the ticket, even after they all restarted and without etcd. A ticket is valid only for that
 //! client, and only until the client is revoked. Hosts do not store tickets.
 
+use crate::accounts::resumable_logins::check_password_replaced;
 use crate::audit_log::logins::AuthenticationMethod;
 use crate::records::client::{self, Client};
 use crate::records::user::ReadUsers;
@@ -52,6 +53,7 @@ impl Token {
         ticket: &[u8],
         client: &Client,
         max_age: Option<Duration>,
+        replaced_version: Option<u64>,
     ) -> Result<Arc<Login>> {
         let store = self.store()?;
         let (header, keys) =
@@ -64,6 +66,7 @@ impl Token {
         else {
             return Err(Error::UserNotLoggedIn);
         };
+        check_password_replaced(&store, user, replaced_version)?;
         let time = self.cluster_time();
         let age_at = |now: u64| Duration::from_secs(now.saturating_sub(u64::from_le_bytes(*since)));
         let is_too_old = |age| max_age.is_some_and(|max_age| age >= max_age);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// Returns whether resuming a login fails with `UserNotLoggedIn`.
 fn is_resume_rejected(token: &Token, secret: &[u8], max_age: Option<Duration>) -> bool {
-    token.resume_login(secret, max_age).is_err_and(|error| error == Error::UserNotLoggedIn)
+    token.resume_login(secret, max_age, None).is_err_and(|error| error == Error::UserNotLoggedIn)
 }
 
 /// Logs in as this user and saves the login so that it can be resumed after a service restart. Returns the client's
@@ -26,7 +26,7 @@ fn resumed_login_can_access_the_users_objects() {
     let id = before.resolve_handle(read_write_access(&user), key).unwrap().1.id().to_string();
     let (secret, file) = save_login(&before, "user");
     drop(before);
-    let again = after.resume_login(&secret, None).unwrap();
+    let again = after.resume_login(&secret, None, None).unwrap();
     let found = after.find(read_write_access(&again), &label_template("mine")).unwrap();
     assert_eq!(after.resolve_handle(read_write_access(&again), found[0]).unwrap().1.id().to_string(), id);
     // The saved login file contains neither the client's secret nor the user's keys in plaintext.
@@ -75,7 +75,7 @@ fn lock_or_key_renewal_invalidates_resumable_login() {
     let (secret, file) = save_login(&token, "user");
     let content = std::fs::read(&file).unwrap();
     token.set_allowed_users(&["somebody else".into()]);
-    assert!(token.resume_login(&secret, None).is_err(), "this client may not log in as the user");
+    assert!(token.resume_login(&secret, None, None).is_err(), "this client may not log in as the user");
     token.set_allowed_users(&[]);
     token.lock_user(read_write_access(&officer), "user").unwrap();
     assert!(is_resume_rejected(&token, &secret, None));

@@ -16,7 +16,7 @@ fn enroll_client(token: &Token, name: &str) -> Client {
 }
 
 fn is_ticket_rejected(token: &Token, ticket: &[u8], client: &Client) -> bool {
-    token.log_in_by_ticket(ticket, client, None).is_err_and(|error| error == Error::UserNotLoggedIn)
+    token.log_in_by_ticket(ticket, client, None, None).is_err_and(|error| error == Error::UserNotLoggedIn)
 }
 
 /// Threat model, "Remote clients": also a login ticket from a program's memory
@@ -28,10 +28,10 @@ fn ticket_is_valid_only_for_its_client_until_logout() {
     let user = login(&token, Role::User, "user");
     insert_object(&token, read_write_access(&user), make_aes_key("mine", true)).unwrap();
     let ticket = token.issue_ticket(&user, &web1).unwrap();
-    let again = other_host.log_in_by_ticket(&ticket, &web1, None).unwrap();
+    let again = other_host.log_in_by_ticket(&ticket, &web1, None, None).unwrap();
     assert_eq!(other_host.find(read_write_access(&again), &label_template("mine")).unwrap().len(), 1);
     assert!(is_ticket_rejected(&token, &ticket, &web2));
-    assert!(token.log_in_by_ticket(&ticket, &web1, Some(Duration::ZERO)).is_err(), "it is too old");
+    assert!(token.log_in_by_ticket(&ticket, &web1, Some(Duration::ZERO), None).is_err(), "it is too old");
     for index in 0..ticket.len() {
         let mut altered = ticket.to_vec();
         altered[index] ^= 1;

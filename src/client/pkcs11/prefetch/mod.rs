@@ -53,7 +53,7 @@ struct Prefetched {
 }
 
 impl PrefetchCache {
-    fn invalidate(&mut self) {
+    pub(crate) fn invalidate(&mut self) {
         self.invalidations += 1;
         self.attributes.clear();
         (self.searches, self.token_info) = Default::default();
