@@ -1,9 +1,16 @@
-# shellcheck shell=bash disable=SC2034 # The scripts that source this file use the variables.
+# shellcheck shell=bash disable=SC2034,SC2154 # The scripts that source this file use and set the variables.
 # The content and configuration of the container image, for ci/package and for the test of the Helm chart.
+# For another processor, platform.sh sets `machine`, `runner` and `system_root`.
 image_entrypoint=/usr/bin/strongroom
 image_directory=/var/lib/strongroom
 # XDG_DATA_HOME: the token of slot 0 is /var/lib/strongroom/token-0.db.
 image_env=(PATH=/usr/bin HOME=/var/lib/strongroom XDG_DATA_HOME=/var/lib)
+
+list_libraries() { # list_libraries FILE…: like ldd
+    local file
+    [ -n "${system_root:-}" ] || { ldd "$@" && return; }
+    for file; do "${runner[@]}" "$system_root/lib/ld-linux-$machine.so.1" --list "$file" | sed "s,$system_root,,"; done
+}
 
 # Installs the command, the library, etcd, and the shared libraries that they need.
 image_tree() { # image_tree TREE COMMAND LIBRARY [ETCD]
@@ -13,8 +20,8 @@ image_tree() { # image_tree TREE COMMAND LIBRARY [ETCD]
     install -D -m 644 "$3" "$tree/usr/lib/pkcs11/libstrongroom.so"
     [ $# -lt 4 ] || install -D -m 755 "$4" "$tree/usr/libexec/strongroom/etcd"
     # Only indented lines name libraries.
-    for file in $(ldd "${@:2}" | grep -oE '[[:space:]]/[^ ]+\.so[^ :]*' | sort -u); do
-        install -D -m 755 "$(realpath "$file")" "$tree$file"
+    for file in $(list_libraries "${@:2}" | grep -oE '[[:space:]]/[^ ]+\.so[^ :]*' | sort -u); do
+        install -D -m 755 "$(realpath "${system_root:-}$file")" "$tree$file"
     done
     echo "strongroom:x:10001:10001::/var/lib/strongroom:/sbin/nologin" >"$tree/etc/passwd"
     echo "strongroom:x:10001:" >"$tree/etc/group"
@@ -26,8 +33,8 @@ image_tree() { # image_tree TREE COMMAND LIBRARY [ETCD]
 # Puts the drop-in at the paths of Debian's SoftHSM2. Its tool is a link to the command.
 drop_in_tree() { # drop_in_tree TREE COMMAND LIBRARY
     local directory
-    directory=$(uname -m)-linux-gnu/softhsm
-    STRONGROOM=$3 PATH=$1/usr/bin "$2" install-library --softhsm2 --prefix "$1/usr" >/dev/null
+    directory=${machine:-$(uname -m)}-linux-gnu/softhsm
+    STRONGROOM=$3 PATH=$1/usr/bin "${runner[@]}" "$2" install-library --softhsm2 --prefix "$1/usr" >/dev/null
     mkdir -p "$1/usr/lib/$directory"
     mv "$1/usr/lib/softhsm/libsofthsm2.so" "$1/usr/lib/$directory"
     ln -s "../$directory/libsofthsm2.so" "$1/usr/lib/softhsm"

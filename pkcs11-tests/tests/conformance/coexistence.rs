@@ -4,7 +4,7 @@
 
 use pkcs11_tests::{cheap_config, compile_c_program, module_path, set_up_softhsm2};
 use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output};
 
 fn run_successfully(command: &mut Command) -> Output {
@@ -55,16 +55,6 @@ fn module_works_with_rtld_local_deepbind_and_global() {
     }
 }
 
-/// The path of a system library, from the dynamic linker's cache.
-fn find_system_library(name: &str) -> PathBuf {
-    let cache = Command::new("/sbin/ldconfig").arg("-p").output().expect("ldconfig");
-    let text = String::from_utf8_lossy(&cache.stdout).into_owned();
-    let line = text.lines().find(|line| line.trim_start().starts_with(name) && line.contains("x86-64"));
-    let path =
-        line.and_then(|line| line.rsplit_once("=> ")).unwrap_or_else(|| panic!("{name} is not installed"));
-    path.1.into()
-}
-
 #[test]
 fn calls_interleave_with_softhsm() {
     let directory = create_temp_directory();
@@ -73,10 +63,9 @@ fn calls_interleave_with_softhsm() {
 
 #[test]
 fn application_libcrypto_and_sqlite_are_unaffected() {
-    let (crypto, sqlite) = (find_system_library("libcrypto.so.3"), find_system_library("libsqlite3.so.0"));
     run_coexistence_scenario(
         "host-libraries",
-        &[crypto.as_os_str(), sqlite.as_os_str()],
+        &["libcrypto.so.3", "libsqlite3.so.0"].map(OsStr::new),
         create_temp_directory().path(),
     );
 }
