@@ -44,6 +44,7 @@ unsafe fn read_initialize_args(pointer: *const CK_C_INITIALIZE_ARGS) -> Result<(
 early_c_functions! {
     fn C_Initialize(pInitArgs: CK_VOID_PTR) {
         let (config, threads) = read_initialize_args(pInitArgs.cast())?;
+        strongroom_base::warning::notice_closed_stderr();
         fork::register_fork_handlers();
         let initialized = match is_drop_in() {
             true => slots::initialize(),

@@ -86,7 +86,7 @@ impl LogSink {
 }
 
 fn write_to_standard_error(mut bytes: &[u8]) -> Result<()> {
-    while !bytes.is_empty() {
+    while !bytes.is_empty() && !strongroom_base::warning::is_stderr_closed() {
         let written = rustix::io::retry_on_intr(|| rustix::io::write(std::io::stderr(), bytes))?;
         bytes = &bytes[written..];
     }

@@ -26,6 +26,20 @@ fn no_descriptor_takes_the_place_of_a_standard_stream() {
     });
 }
 
+#[test]
+fn no_message_enters_a_file_that_has_the_number_of_standard_error() {
+    let deployment = Deployment::new(Route::Local);
+    replace_in(&deployment.config, "log =", "log = '/dev/full' #");
+    deployment.write_pin(b"", 0o600);
+    in_child(|| {
+        close_standard_streams();
+        deployment.restart_library();
+        let _files = [0, 1, 2].map(|_| std::fs::File::create(deployment.path("data")).unwrap());
+        assert_eq!(deployment.sign(None), Err(CKR_FUNCTION_FAILED));
+    });
+    assert_eq!(std::fs::read_to_string(deployment.path("data")).unwrap(), "");
+}
+
 /// Answers `statx`, all later system calls and `process_vm_readv` with EPERM, as Docker's profile did in 2017.
 fn apply_old_seccomp_profile() {
     let step = |code: u32, k: u32, jt| libc::sock_filter { code: code as u16, jt, jf: 0, k };
