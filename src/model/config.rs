@@ -27,7 +27,7 @@ pub use cluster::{ClusterConfig, Durability, EtcdConfig, ExternalEtcd, ManagedEt
 pub use drop_in::{DropInSlot, advise_softhsm2_conf, become_drop_in, describe_setting, is_drop_in};
 pub use host_name::{is_same_host, resolve_host_name};
 pub use kms::{KmsAccessRule, KmsConfig, KmsUser, principal_may_use_key};
-pub use password::{PasswordSource, parse_password_file, passphrase_spellings, trim_line_endings};
+pub use password::{SlotPassword, parse_password_file, passphrase_spellings, trim_line_endings};
 pub use paths::{base_directory, distrust_environment, variable, variable_even_if_empty};
 pub use remote_slot::{Address, MAX_HOSTS, RemoteSlot};
 pub use service::{ClientConfig, ServiceConfig};
@@ -63,7 +63,7 @@ pub struct Config {
     pub remote: Vec<RemoteSlot>,
     /// `password_file` or `password_credential`, by the ID of a local or remote slot. They are kept out of the slots, from
     /// which a service builds its tokens.
-    pub passwords: BTreeMap<u64, PasswordSource>,
+    pub passwords: BTreeMap<u64, SlotPassword>,
     /// `[service]`: the settings of `strongroom serve`, which serves tokens to other processes and machines.
     pub service: ServiceConfig,
     /// `[kms]`: the settings of `strongroom kms serve`, the proxy for AWS KMS.

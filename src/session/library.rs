@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Rank, RwLock};
 use strongroom_crypto as crypto;
-use strongroom_model::config::{Config, PasswordSource, RemoteSlot, SlotConfig};
+use strongroom_model::config::{Config, RemoteSlot, SlotConfig, SlotPassword};
 use strongroom_model::token::TokenDetails;
 use strongroom_token::replica::sync::cluster_sync;
 use strongroom_token::{Login, Token};
@@ -28,7 +28,7 @@ pub struct Library {
     pub(super) sessions: SessionTable<SessionState>,
     /// The slots whose tokens are reached through a service. The client crate handles their calls.
     remote: RwLock<Vec<RemoteSlot>>,
-    passwords: RwLock<BTreeMap<u64, PasswordSource>>,
+    passwords: RwLock<BTreeMap<u64, SlotPassword>>,
     /// Whether any slot uses a background replication thread, which starts with the slot's first session.
     threads: AtomicBool,
     /// Number of C_Finalize calls. C_WaitForSlotEvent returns when this increases, even if the library has been
@@ -199,7 +199,7 @@ impl Library {
     }
 
     /// Returns where the program's own slot, local or remote, has its user's PIN.
-    pub fn password_source(&self, slot: u64) -> Option<PasswordSource> {
+    pub fn password_source(&self, slot: u64) -> Option<SlotPassword> {
         // No fork happens while this lock is held.
         let _slots = self.slots.read();
         self.passwords.read().get(&slot).cloned()

@@ -81,7 +81,7 @@ impl Library {
                 session.slot.inherited_login().map_or(Ok(None), |login| login.resume(token, None, None))?;
             let login = match resumed {
                 Some(login) => login,
-                None => password_file::log_in_with(source, |pin| token.log_in(Role::User, None, pin))?,
+                None => password_file::log_in_with(source, |pin| token.log_in(Role::User, None, pin?))?,
             };
             login.is_without_pin.store(true, Ordering::Relaxed);
             Ok(login)
@@ -213,6 +213,7 @@ impl Library {
 
     pub fn logout(&self, session: u64) -> Result<()> {
         let session = self.session(session)?;
+        session.slot.forget_inherited_login();
         if self.log_out_if(session, |_| true) { Ok(()) } else { Err(Error::UserNotLoggedIn) }
     }
 

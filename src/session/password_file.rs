@@ -3,39 +3,56 @@
 use std::os::unix::fs::MetadataExt;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
-use strongroom_model::config::{PasswordSource, parse_password_file, read_small};
+use strongroom_model::config::{SlotPassword, parse_password_file, read_small};
 use strongroom_model::second_factor::Credential;
 use strongroom_store::{explain_kubernetes_mode, forbidden_mode_bits, report_setup_error};
 use strongroom_token::MAX_PIN_LENGTH;
 
-/// Calls `log_in` with the PIN that the file has now. A file that cannot be right is not tried, so it does not count
-/// towards the lockout, and gives `FunctionFailed`.
-pub fn log_in_with<T>(source: &PasswordSource, log_in: impl FnOnce(&[u8]) -> Result<T>) -> Result<T> {
-    let report = |error, reason: &str| report_setup_error(error, format!("{source}: {reason}"));
-    let pin = read(source).map_err(|reason| report(Error::FunctionFailed, &reason))?;
-    log_in(&pin).map_err(|error| match error {
-        Error::PinIncorrect => report(error, "its PIN was refused; if the password has changed, update it"),
-        other => other,
+/// Calls `log_in` with the PIN that the file has now. For a file that cannot be right it passes `FunctionFailed`, so that
+/// nothing counts towards the lockout. A forked child may succeed without it.
+pub fn log_in_with<T>(source: &SlotPassword, log_in: impl FnOnce(Result<&[u8]>) -> Result<T>) -> Result<T> {
+    let pin = read(source);
+    log_in(pin.as_deref().or(Err(Error::FunctionFailed))).map_err(|error| {
+        let reason = match (error, &pin) {
+            (Error::FunctionFailed, Err(reason)) => reason,
+            (Error::PinIncorrect, Ok(pin)) if pin.trim_ascii().len() < pin.len() => {
+                "its PIN was refused, and begins or ends with white space"
+            }
+            (Error::PinIncorrect, Ok(_)) => {
+                "its PIN was refused; it must have a crypto user's current password"
+            }
+            _ => return error,
+        };
+        report_setup_error(error, format!("{source}: {reason}"))
     })
 }
 
-fn read(source: &PasswordSource) -> std::result::Result<Secret, String> {
+fn describe(error: std::io::Error) -> String {
+    match error.kind() {
+        std::io::ErrorKind::PermissionDenied => {
+            "this account cannot read it; if this is a server's worker, restart the server".into()
+        }
+        _ => error.to_string(),
+    }
+}
+
+/// Returns the PIN, or what is wrong with the file.
+fn read(source: &SlotPassword) -> std::result::Result<Secret, String> {
     let path = match source {
-        PasswordSource::File(path) => path.clone(),
-        PasswordSource::Credential { name, directory: Some(directory) } => directory.join(name),
-        PasswordSource::Credential { name, directory: None } => {
+        SlotPassword::File(path) => path.clone(),
+        SlotPassword::Credential { name, directory: Some(directory) } => directory.join(name),
+        SlotPassword::Credential { name, directory: None } => {
             return Err(format!(
                 "CREDENTIALS_DIRECTORY is not set; give the service LoadCredential={name}:FILE"
             ));
         }
     };
-    let file = path.metadata().map_err(|error| error.to_string())?;
+    let file = path.metadata().map_err(describe)?;
     if !file.is_file() {
         return Err("it is not a regular file".into());
     }
     // systemd grants access through an ACL, which appears in the group's bits.
-    let forbidden =
-        if matches!(source, PasswordSource::File(_)) { forbidden_mode_bits(&file) } else { 0o007 };
+    let forbidden = if matches!(source, SlotPassword::File(_)) { forbidden_mode_bits(&file) } else { 0o007 };
     if file.mode() & forbidden != 0 {
         return Err(format!(
             "others have access to it (mode {:o}): chmod 600 it; a file owned by root may have mode 640{}",
@@ -43,7 +60,7 @@ fn read(source: &PasswordSource) -> std::result::Result<Secret, String> {
             explain_kubernetes_mode(&file)
         ));
     }
-    let pin = Secret::from(parse_password_file(read_small(&path).map_err(|error| error.to_string())?));
+    let pin = Secret::from(parse_password_file(read_small(&path).map_err(describe)?));
     if pin.is_empty() {
         Err("it is empty".into())
     } else if Credential::parse(&pin).factor.is_some() {

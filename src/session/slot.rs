@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use strongroom_base::lock::{Rank, RwLock};
-use strongroom_model::config::{PasswordSource, SlotConfig};
+use strongroom_model::config::{SlotConfig, SlotPassword};
 use strongroom_token::replica::sync::cluster_sync;
 use strongroom_token::{InheritedLogin, Login, Token};
 
@@ -16,7 +16,7 @@ pub(super) struct LocalSlot {
     /// Whether the slot's first session still has to start the token's replication thread.
     pub needs_replication_thread: AtomicBool,
     /// Only a slot that C_Initialize has made has one, so a service never logs in a client without a PIN.
-    pub password: Option<PasswordSource>,
+    pub password: Option<SlotPassword>,
     /// The parent's login, until this process has logged in. Whoever locks it holds `login`, as a fork does.
     inherited: Option<RwLock<Option<InheritedLogin>>>,
 }

@@ -177,6 +177,16 @@ impl Slot {
         }
         let presented = PresentedPin::of(&call.request)
             .filter(|_| user_type == CKU_USER && call.argument_error.is_none());
+        self.resume_or_log_in(call, deliver, user_type, presented)
+    }
+
+    fn resume_or_log_in(
+        &self,
+        call: &mut Call<'_>,
+        deliver: OutputCallback<'_>,
+        user_type: CK_USER_TYPE,
+        presented: Option<PresentedPin<'_>>,
+    ) -> Result<CK_RV> {
         let session = call.session;
         let resume = |only_if_changed| {
             presented.map_or(Ok(false), |pin| self.resume_inherited_login(session, pin, only_if_changed))
@@ -192,34 +202,24 @@ impl Slot {
         }
     }
 
-    /// Implements a login as CKU_USER without a name or a PIN. `with_pin` calls its argument with the slot's own.
-    pub fn log_in_without_pin(
-        &self,
-        session: u64,
-        with_pin: impl FnOnce(&dyn Fn(&[u8]) -> Result<()>) -> Result<()>,
-    ) -> Result<()> {
+    /// Implements a login as CKU_USER without a name or a PIN. `pin` is what reading the slot's password file gave.
+    pub fn log_in_from_file(&self, session: u64, pin: Result<&[u8]>) -> Result<()> {
         locked(&self.state).session(session)?;
         let _login_guard = locked(&self.login_change);
         self.check_may_log_in(Some(session), CKU_USER)?;
         let none = PresentedPin::default();
-        if !self.resume_inherited_login(Some(session), none, false)? {
-            with_pin(&|pin| {
+        let code = match pin {
+            Ok(pin) => {
                 let words = vec![0, CKU_USER, PLACEHOLDER_BUFFER_ADDRESS, pin.len() as u64];
                 let request = build_request_with_input(Function::C_Login, words, pin);
                 let call = &mut Call::new(Function::C_Login, request, Some(session));
-                match self.call_and_store_login_secret(
-                    call,
-                    &mut |_| Ok(()),
-                    ClientLogin::new(CKU_USER),
-                    Some(none),
-                )? {
-                    CKR_OK => Ok(()),
-                    code => Err(Error::of(code)),
-                }
-            })?;
-        }
+                self.resume_or_log_in(call, &mut |_| Ok(()), CKU_USER, Some(none))?
+            }
+            Err(_) if self.resume_inherited_login(Some(session), none, false)? => CKR_OK,
+            Err(error) => return Err(error),
+        };
         locked(&self.state).prefetched.invalidate();
-        Ok(())
+        if code == CKR_OK { Ok(()) } else { Err(Error::of(code)) }
     }
 
     /// Returns whether this forked child now has its parent's login.
@@ -410,7 +410,8 @@ impl Slot {
     /// Implements C_Logout. Does not wait for unreachable services.
     pub(crate) fn log_out(&self) -> Result<CK_RV> {
         let _login_guard = locked(&self.login_change);
-        let state = locked(&self.state);
+        let mut state = locked(&self.state);
+        state.inherited_login = None;
         if state.login.is_none() && !state.has_lost_login {
             return Err(Error::UserNotLoggedIn);
         }

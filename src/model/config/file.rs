@@ -7,8 +7,8 @@ use super::kms::RawKmsConfig;
 use super::paths::{data_directory, resolve_path, variable};
 use super::service::{RawServiceAddresses, RawServiceConfig};
 use super::{
-    Address, Config, ConfigResult, Defaults, KdfCost, PassphraseSource, PasswordSource, RemoteSlot,
-    ResetPolicy, SealConfig, SlotConfig,
+    Address, Config, ConfigResult, Defaults, KdfCost, PassphraseSource, RemoteSlot, ResetPolicy, SealConfig,
+    SlotConfig, SlotPassword,
 };
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,7 +51,7 @@ impl Config {
         let has_no_slots = file.slot.is_empty();
         let file_slots = if has_no_slots { vec![RawSlotConfig::default()] } else { file.slot };
         for (position, slot) in file_slots.into_iter().enumerate() {
-            let password = PasswordSource::new(
+            let password = SlotPassword::new(
                 slot.password_file.as_deref(),
                 slot.password_credential.as_deref(),
                 directory,

@@ -8,28 +8,28 @@ use zeroize::Zeroizing;
 
 /// Where the library finds the user's PIN if a program gives none. Services and commands never read it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PasswordSource {
+pub enum SlotPassword {
     /// `password_file`
     File(PathBuf),
     /// `password_credential`. `directory` is `$CREDENTIALS_DIRECTORY`, if that is set.
     Credential { name: String, directory: Option<PathBuf> },
 }
 
-impl PasswordSource {
+impl SlotPassword {
     pub(super) fn new(
         file: Option<&Path>,
         credential: Option<&str>,
         directory: &Path,
-    ) -> ConfigResult<Option<PasswordSource>> {
+    ) -> ConfigResult<Option<SlotPassword>> {
         Ok(match (file, credential) {
             (None, None) => None,
             (Some(file), None) => {
                 // The program may have changed its working directory when it logs in.
                 let path = std::path::absolute(resolve_path(directory, file));
-                Some(PasswordSource::File(path.map_err(|error| format!("password_file: {error}"))?))
+                Some(SlotPassword::File(path.map_err(|error| format!("password_file: {error}"))?))
             }
             (None, Some(name)) => {
-                Some(PasswordSource::Credential { name: name.into(), directory: credential_directory(name)? })
+                Some(SlotPassword::Credential { name: name.into(), directory: credential_directory(name)? })
             }
             (Some(_), Some(_)) => {
                 return Err("a slot accepts only one of password_file and password_credential".into());
@@ -38,11 +38,11 @@ impl PasswordSource {
     }
 }
 
-impl std::fmt::Display for PasswordSource {
+impl std::fmt::Display for SlotPassword {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            PasswordSource::File(path) => write!(to, "password_file {}", path.display()),
-            PasswordSource::Credential { name, .. } => write!(to, "password_credential {name}"),
+            SlotPassword::File(path) => write!(to, "password_file {}", path.display()),
+            SlotPassword::Credential { name, .. } => write!(to, "password_credential {name}"),
         }
     }
 }

@@ -15,7 +15,7 @@ use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_client::pkcs11::is_session_object;
 use strongroom_client::pkcs11::slot::{Call, ClientSlotState, Slot};
 use strongroom_crypto::guarded::heap;
-use strongroom_model::config::{PasswordSource, RemoteSlot};
+use strongroom_model::config::{RemoteSlot, SlotPassword};
 use strongroom_protocol::function::Function;
 use strongroom_protocol::native::Request;
 use strongroom_session::{Library, password_file};
@@ -226,7 +226,7 @@ fn call(
     Ok(code)
 }
 
-fn find_password_source(slot: &Slot) -> Option<PasswordSource> {
+fn find_password_source(slot: &Slot) -> Option<SlotPassword> {
     Library::current().ok()?.password_source(slot.config.id)
 }
 
@@ -291,7 +291,7 @@ fn handle_from_client_state(
             if word(3) == 0 && word(1) == CKU_USER && (function == Function::C_Login || word(5) == 0) =>
         {
             let source = find_password_source(slot)?;
-            slot.log_in_without_pin(word(0), |log_in| password_file::log_in_with(&source, log_in))
+            password_file::log_in_with(&source, |pin| slot.log_in_from_file(word(0), pin))
         }
         Function::C_CloseSession => slot.close_session(word(0)),
         Function::C_CloseAllSessions => {

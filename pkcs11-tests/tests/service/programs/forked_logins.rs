@@ -84,11 +84,48 @@ fn what_ends_the_login_ends_its_resumption() {
 #[test]
 fn a_pin_that_is_still_right_makes_a_login_of_its_own() {
     on_each_route(|deployment| {
-        deployment.sign(Some(PIN)).unwrap();
-        in_workers(deployment, || {
-            assert_eq!(deployment.sign(Some(b"a guess")), Err(CKR_PIN_INCORRECT));
-            deployment.sign(Some(PIN)).unwrap();
-        });
-        assert_eq!(deployment.count_failures(), 0, "only a verified password resets the count");
+        // A local login has no age limit.
+        for pin in
+            [Some(PIN), None].into_iter().filter(|pin| pin.is_some() || deployment.route != Route::Local)
+        {
+            deployment.restart_library();
+            deployment.sign(pin).unwrap();
+            in_workers(deployment, || {
+                assert_eq!(deployment.sign(Some(b"a guess")), Err(CKR_PIN_INCORRECT));
+                deployment.sign(pin).unwrap();
+            });
+            assert_eq!(deployment.count_failures(), 0, "only a verified password resets the count");
+        }
     });
+}
+
+#[test]
+fn a_worker_needs_no_access_to_the_file_unless_it_logs_out() {
+    on_each_route(|deployment| {
+        deployment.sign(None).unwrap();
+        std::fs::remove_file(deployment.path("pin")).unwrap();
+        in_workers(deployment, || assert!(deployment.sign(None).is_ok()));
+        in_workers(deployment, || {
+            let session = deployment.module.session(RW).unwrap();
+            assert_eq!(call!(deployment.module, C_Logout, session), CKR_USER_NOT_LOGGED_IN);
+            assert_eq!(deployment.sign(None), Err(CKR_FUNCTION_FAILED));
+        });
+    });
+}
+
+#[test]
+fn a_worker_resumes_at_whichever_host_is_left() {
+    let mut deployment = Deployment::new(Route::Local);
+    let mut other = Host::start(&deployment.host.config);
+    deployment.config = network::enroll(&[&deployment.host, &other], "web", &[]);
+    deployment.restart_library();
+    deployment.sign(Some(PIN)).unwrap();
+    deployment.change_password(PIN, NEW_PIN, &[]);
+    for _ in 0..2 {
+        deployment.host.restart(&[]);
+        other.kill();
+        in_workers(&deployment, || assert!(deployment.sign(Some(PIN)).is_ok()));
+        std::mem::swap(&mut deployment.host, &mut other);
+    }
+    assert_eq!(deployment.count_failures(), 0);
 }

@@ -101,15 +101,19 @@ fn a_service_ignores_the_file_of_its_own_slot() {
 #[test]
 fn the_socket_for_p11_kit_ignores_the_file() {
     let deployment = Deployment::new(Route::Local);
-    let client = Module::load_from(&p11_kit::client_module());
+    let path = p11_kit::client_module();
     let [name, address] = [p11_kit::ADDRESS_VARIABLE, &p11_kit::address(&deployment.host.socket())]
         .map(|text| CString::new(text).unwrap());
     in_child(|| {
         // SAFETY: the child has one thread.
         unsafe { libc::setenv(name.as_ptr(), address.as_ptr(), 1) };
+        let client = Module::load_from(&path);
         assert_eq!(call!(client, C_Initialize, null_mut()), CKR_OK);
-        assert_eq!(token_flags(&client) & CKF_PROTECTED_AUTHENTICATION_PATH, 0);
-        let session = client.session(RW).unwrap();
+        let (mut slot, mut session, mut info) = (0, 0, CK_TOKEN_INFO::default());
+        assert_eq!(call!(client, C_GetSlotList, CK_TRUE, &mut slot, &mut 1), CKR_OK);
+        assert_eq!(call!(client, C_GetTokenInfo, slot, &mut info), CKR_OK);
+        assert_eq!(info.flags & CKF_PROTECTED_AUTHENTICATION_PATH, 0);
+        assert_eq!(call!(client, C_OpenSession, slot, RW, null_mut(), None, &mut session), CKR_OK);
         assert_ne!(call!(client, C_Login, session, CKU_USER, null_mut(), 0), CKR_OK);
         assert!(client.login(session, CKU_USER, b"").is_err());
         client.login(session, CKU_USER, PIN).unwrap();
