@@ -60,14 +60,12 @@ fn without_clippy_only_the_lint_stage_fails() {
 }
 
 /// The scripts that make the shared builds, or one with a target directory of its own.
-const CALLERS_OF_CARGO: [&str; 10] = [
+const CALLERS_OF_CARGO: [&str; 8] = [
     "build",
     "earlier-releases",
     "fips",
     "install-from-git",
     "kryoptic",
-    "musl",
-    "package",
     "rebuild",
     "release-stages",
     "sysroot",
