@@ -29,3 +29,7 @@ prepare_runner() { # prepare_runner PACKAGE…: the Debian packages to unpack fo
         ;;
     esac
 }
+
+needed_glibc() { # needed_glibc BINARY…: prints the oldest version that runs them all
+    readelf -V "$@" | sed -n 's/.*Name: GLIBC_\([0-9][0-9.]*\) .*/\1/p' | sort -V | tail -n 1 | grep .
+}
