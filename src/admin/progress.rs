@@ -30,9 +30,11 @@ impl Host<'_> {
             });
         };
         std::thread::scope(|scope| {
-            std::thread::Builder::new()
-                .spawn_scoped(scope, run)
-                .map_err(|error| Error::HostMemory.because(error))?;
+            std::thread::Builder::new().spawn_scoped(scope, run).map_err(|error| match error.kind() {
+                std::io::ErrorKind::PermissionDenied => Error::FunctionFailed
+                    .because("no thread can start: the seccomp profile must allow clone3"),
+                _ => Error::HostMemory.because(error),
+            })?;
             loop {
                 match receiver.recv_timeout(PROGRESS_INTERVAL) {
                     Ok((result, logged)) => {

@@ -77,12 +77,14 @@ impl Library {
         let session = self.session(session).ok()?;
         let LocalSlot { token, password: Some(source), .. } = session.slot else { return None };
         Some(self.authenticate_and_set_login(session, Role::User, || {
-            let resumed =
-                session.slot.inherited_login().map_or(Ok(None), |login| login.resume(token, None, None))?;
-            let login = match resumed {
-                Some(login) => login,
-                None => password_file::log_in_with(source, |pin| token.log_in(Role::User, None, pin?))?,
+            let inherited = session.slot.inherited_login();
+            let log_in = |pin: &[u8]| match &inherited {
+                Some(inherited) => resume_or_log_in(inherited, token, None, pin),
+                None => token.log_in(Role::User, None, pin),
             };
+            let resume =
+                || inherited.as_ref().map_or(Ok(None), |inherited| inherited.resume(token, None, None));
+            let login = password_file::log_in_with(source, log_in, resume)?;
             login.is_without_pin.store(true, Ordering::Relaxed);
             Ok(login)
         }))

@@ -8,23 +8,29 @@ use strongroom_model::second_factor::Credential;
 use strongroom_store::{explain_kubernetes_mode, forbidden_mode_bits, report_setup_error};
 use strongroom_token::MAX_PIN_LENGTH;
 
-/// Calls `log_in` with the PIN that the file has now. For a file that cannot be right it passes `FunctionFailed`, so that
-/// nothing counts towards the lockout. A forked child may succeed without it.
-pub fn log_in_with<T>(source: &SlotPassword, log_in: impl FnOnce(Result<&[u8]>) -> Result<T>) -> Result<T> {
-    let pin = read(source);
-    log_in(pin.as_deref().or(Err(Error::FunctionFailed))).map_err(|error| {
-        let reason = match (error, &pin) {
-            (Error::FunctionFailed, Err(reason)) => reason,
-            (Error::PinIncorrect, Ok(pin)) if pin.trim_ascii().len() < pin.len() => {
-                "its PIN was refused, and begins or ends with white space"
-            }
-            (Error::PinIncorrect, Ok(_)) => {
-                "its PIN was refused; it must have a crypto user's current password"
-            }
-            _ => return error,
-        };
-        report_setup_error(error, format!("{source}: {reason}"))
-    })
+/// Calls `log_in` with the PIN that the file has now. A file that cannot be right gives `FunctionFailed`, and does not count
+/// towards the lockout. If the file does not log in, `resume` may still return the login of a forked child's parent.
+pub fn log_in_with<T>(
+    source: &SlotPassword,
+    log_in: impl FnOnce(&[u8]) -> Result<T>,
+    resume: impl FnOnce() -> Result<Option<T>>,
+) -> Result<T> {
+    let report = |error, reason: &str| report_setup_error(error, format!("{source}: {reason}"));
+    let pin = match read(source) {
+        Ok(pin) => pin,
+        Err(reason) => return resume()?.ok_or_else(|| report(Error::FunctionFailed, &reason)),
+    };
+    let refusal = match log_in(&pin) {
+        Err(error @ Error::PinIncorrect) if pin.trim_ascii().len() < pin.len() => {
+            report(error, "its PIN was refused, and begins or ends with white space")
+        }
+        Err(error @ Error::PinIncorrect) => {
+            report(error, "its PIN was refused; it must have a crypto user's current password")
+        }
+        Err(error @ Error::PinLocked) => error,
+        result => return result,
+    };
+    resume()?.ok_or(refusal)
 }
 
 fn describe(error: std::io::Error) -> String {

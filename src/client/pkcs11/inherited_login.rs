@@ -10,8 +10,8 @@ use strongroom_protocol::native::Request;
 const NONCE: [u8; 12] = [0; 12];
 const TAG_LENGTH: usize = 16;
 
-/// What a program gave to C_Login or C_LoginUser. Both are empty if the PIN came from the slot's password file.
-#[derive(Clone, Copy, Default)]
+/// What a program gave to C_Login or C_LoginUser.
+#[derive(Clone, Copy)]
 pub(crate) struct PresentedPin<'a> {
     name: &'a [u8],
     pin: &'a [u8],
@@ -40,6 +40,8 @@ pub(crate) struct SealedLogin {
     ciphertext: Vec<u8>,
     /// The version of the password. Services before 0.6.0 do not report it.
     pub(crate) password_version: Option<u64>,
+    /// The secret itself, if the PIN came from the slot's password file.
+    pub(crate) without_pin: Option<Vec<u8>>,
 }
 
 impl SealedLogin {
@@ -52,10 +54,11 @@ impl SealedLogin {
         random::fill(&mut salt)?;
         let mut ciphertext = vec![0; secret.len() + TAG_LENGTH];
         presented.derive_key(&salt)?.seal(&NONCE, presented.name, TAG_LENGTH, secret, &mut ciphertext)?;
-        Ok(SealedLogin { salt, ciphertext, password_version })
+        Ok(SealedLogin { salt, ciphertext, password_version, without_pin: None })
     }
 
-    pub(crate) fn open(&self, presented: PresentedPin<'_>) -> Option<Vec<u8>> {
+    pub(crate) fn open(&self, presented: Option<PresentedPin<'_>>) -> Option<Vec<u8>> {
+        let Some(presented) = presented else { return self.without_pin.clone() };
         let mut secret = vec![0; self.ciphertext.len() - TAG_LENGTH];
         let key = presented.derive_key(&self.salt).ok()?;
         key.open(&NONCE, presented.name, TAG_LENGTH, &self.ciphertext, &mut secret).ok()?;

@@ -177,19 +177,10 @@ impl Slot {
         }
         let presented = PresentedPin::of(&call.request)
             .filter(|_| user_type == CKU_USER && call.argument_error.is_none());
-        self.resume_or_log_in(call, deliver, user_type, presented)
-    }
-
-    fn resume_or_log_in(
-        &self,
-        call: &mut Call<'_>,
-        deliver: OutputCallback<'_>,
-        user_type: CK_USER_TYPE,
-        presented: Option<PresentedPin<'_>>,
-    ) -> Result<CK_RV> {
         let session = call.session;
         let resume = |only_if_changed| {
-            presented.map_or(Ok(false), |pin| self.resume_inherited_login(session, pin, only_if_changed))
+            presented
+                .map_or(Ok(false), |pin| self.resume_inherited_login(session, Some(pin), only_if_changed))
         };
         // A PIN that is still right makes a login of its own, which `login_hours` counts from now.
         if resume(true)? {
@@ -202,31 +193,36 @@ impl Slot {
         }
     }
 
-    /// Implements a login as CKU_USER without a name or a PIN. `pin` is what reading the slot's password file gave.
-    pub fn log_in_from_file(&self, session: u64, pin: Result<&[u8]>) -> Result<()> {
+    /// Logs the user in with the PIN from the slot's password file. Forked children can resume that login without it.
+    pub fn log_in_from_file(&self, session: u64, pin: &[u8]) -> Result<()> {
+        let words = vec![0, CKU_USER, PLACEHOLDER_BUFFER_ADDRESS, pin.len() as u64];
+        let request = build_request_with_input(Function::C_Login, words, pin);
+        let mut call = Call::new(Function::C_Login, request, Some(session));
+        let code = self.execute_with_prefetch(&mut call, &mut |_| Ok(()))?;
+        if code != CKR_OK {
+            return Err(Error::of(code));
+        }
+        if let Some(ClientLogin { sealed: Some(sealed), .. }) = &mut locked(&self.state).login {
+            Arc::make_mut(sealed).without_pin = sealed.open(PresentedPin::of(&call.request));
+        }
+        Ok(())
+    }
+
+    /// Returns whether this forked child now has the login that its parent made from the password file.
+    pub fn resume_without_pin(&self, session: u64) -> Result<bool> {
         locked(&self.state).session(session)?;
         let _login_guard = locked(&self.login_change);
         self.check_may_log_in(Some(session), CKU_USER)?;
-        let none = PresentedPin::default();
-        let code = match pin {
-            Ok(pin) => {
-                let words = vec![0, CKU_USER, PLACEHOLDER_BUFFER_ADDRESS, pin.len() as u64];
-                let request = build_request_with_input(Function::C_Login, words, pin);
-                let call = &mut Call::new(Function::C_Login, request, Some(session));
-                self.resume_or_log_in(call, &mut |_| Ok(()), CKU_USER, Some(none))?
-            }
-            Err(_) if self.resume_inherited_login(Some(session), none, false)? => CKR_OK,
-            Err(error) => return Err(error),
-        };
+        let resumed = self.resume_inherited_login(Some(session), None, false);
         locked(&self.state).prefetched.invalidate();
-        if code == CKR_OK { Ok(()) } else { Err(Error::of(code)) }
+        resumed
     }
 
     /// Returns whether this forked child now has its parent's login.
     fn resume_inherited_login(
         &self,
         session: Option<u64>,
-        presented: PresentedPin<'_>,
+        presented: Option<PresentedPin<'_>>,
         only_if_changed: bool,
     ) -> Result<bool> {
         let Some(sealed) = locked(&self.state).inherited_login.clone() else { return Ok(false) };

@@ -291,7 +291,11 @@ fn handle_from_client_state(
             if word(3) == 0 && word(1) == CKU_USER && (function == Function::C_Login || word(5) == 0) =>
         {
             let source = find_password_source(slot)?;
-            password_file::log_in_with(&source, |pin| slot.log_in_from_file(word(0), pin))
+            password_file::log_in_with(
+                &source,
+                |pin| slot.log_in_from_file(word(0), pin),
+                || Ok(slot.resume_without_pin(word(0))?.then_some(())),
+            )
         }
         Function::C_CloseSession => slot.close_session(word(0)),
         Function::C_CloseAllSessions => {

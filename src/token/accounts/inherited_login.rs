@@ -57,10 +57,9 @@ impl InheritedLogin {
         if store.token_id() != self.token || user.last_lock.unwrap_or_default() > self.last_lock {
             return Ok(None);
         }
-        let keys = match (&self.keys, password) {
-            (None, Some(password)) => token.verifiers.read().keys_of_replaced_password(&user, password),
-            (keys, None) => keys.clone(),
-            (Some(_), Some(_)) => None,
+        let keys = match password {
+            Some(password) => token.verifiers.read().keys_of_replaced_password(&user, password),
+            None => self.keys.clone(),
         };
         let Some(keys) = keys else { return Ok(None) };
         let age = Duration::from_secs(seconds_since_boot().wrapping_sub(self.authenticated_at));

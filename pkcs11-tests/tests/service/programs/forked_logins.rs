@@ -43,6 +43,7 @@ fn a_worker_must_present_what_its_parent_did_and_resumes_once() {
     on_each_route(|deployment| {
         let module = &deployment.module;
         let session = deployment.sign(Some(PIN)).unwrap();
+        deployment.write_pin(b"not what the parent gave", 0o600);
         deployment.change_password(PIN, NEW_PIN, &[]);
         in_workers(deployment, || {
             let session = module.session(RW).unwrap();
@@ -84,10 +85,7 @@ fn what_ends_the_login_ends_its_resumption() {
 #[test]
 fn a_pin_that_is_still_right_makes_a_login_of_its_own() {
     on_each_route(|deployment| {
-        // A local login has no age limit.
-        for pin in
-            [Some(PIN), None].into_iter().filter(|pin| pin.is_some() || deployment.route != Route::Local)
-        {
+        for pin in [Some(PIN), None] {
             deployment.restart_library();
             deployment.sign(pin).unwrap();
             in_workers(deployment, || {
@@ -96,6 +94,29 @@ fn a_pin_that_is_still_right_makes_a_login_of_its_own() {
             });
             assert_eq!(deployment.count_failures(), 0, "only a verified password resets the count");
         }
+    });
+}
+
+#[test]
+fn a_worker_prefers_an_updated_file_and_survives_a_wrong_one_and_a_lockout() {
+    on_each_route(|deployment| {
+        let workers_sign_with = |content: &[u8]| {
+            deployment.write_pin(content, 0o600);
+            in_workers(deployment, || assert!(deployment.sign(None).is_ok()));
+            deployment.count_failures()
+        };
+        deployment.sign(None).unwrap();
+        deployment.change_password(PIN, NEW_PIN, &[]);
+        assert_eq!(workers_sign_with(b"mistyped"), 1);
+        cli::assert_contains(
+            &std::fs::read_to_string(deployment.path("log")).unwrap(),
+            "its PIN was refused",
+        );
+        assert_eq!(workers_sign_with(NEW_PIN), 0);
+        in_workers(deployment, || {
+            (0..5).for_each(|guess| assert!(deployment.sign(Some(&[guess; 4])).is_err()))
+        });
+        assert_eq!(workers_sign_with(NEW_PIN), 5);
     });
 }
 
