@@ -167,6 +167,7 @@ fn forked_child_does_not_log_parent_logout() {
     let token = fixture.open_token();
     let login = token.log_in(Role::User, None, b"pw-user").unwrap();
     let parents = Login {
+        is_without_pin: false.into(),
         authenticated_at: login.authenticated_at,
         logouts: 0,
         last_lock: 0,

@@ -120,6 +120,7 @@ fn a_worker_prefers_an_updated_file_and_survives_a_wrong_one_and_a_lockout() {
     });
 }
 
+/// Threat model, "Process memory": a forked child of a logged-in program
 #[test]
 fn a_worker_needs_no_access_to_the_file_unless_it_logs_out() {
     on_each_route(|deployment| {
