@@ -15,6 +15,7 @@ use super::remote::{
 };
 use super::{calls_are_intercepted, require_non_null, trace};
 use cryptoki_sys::CK_ULONG;
+use std::os::fd::AsRawFd;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_crypto::guarded::heap;
@@ -43,7 +44,7 @@ pub(crate) unsafe fn read<T: Copy>(pointer: *const T) -> Result<T> {
 /// `process_vm_readv`, so unmapped memory yields an error instead of a crash.
 ///
 /// # Safety
-/// If the system forbids `process_vm_readv`, `pointer` must be NULL or point to a `T`, as for [`read`].
+/// If the system forbids `process_vm_readv` and has no pipe left, `pointer` must be NULL or point to a `T`, as for [`read`].
 pub(crate) unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
     /// No system maps memory below this address (`vm.mmap_min_addr`).
     const MIN_MAPPED_ADDRESS: usize = 4096;
@@ -65,12 +66,20 @@ pub(crate) unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
         return Ok(unsafe { value.assume_init() });
     }
     let os_error = std::io::Error::last_os_error().raw_os_error();
-    if count >= 0 || os_error == Some(libc::EFAULT) {
+    if count >= 0 || os_error == Some(libc::EFAULT) || is_unmapped(pointer) {
         return Err(Error::ArgumentsBad);
     }
-    // SAFETY: `process_vm_readv` is forbidden here, as it is in some containers. In that case this function's contract
-    // requires the caller to pass a valid pointer.
+    // SAFETY: the kernel could read the value, or else this function's contract requires a valid pointer.
     unsafe { read(pointer) }
+}
+
+/// Has the kernel copy a small value into a pipe, because old containers and qemu-user lack `process_vm_readv`.
+fn is_unmapped<T>(pointer: *const T) -> bool {
+    std::io::pipe().is_ok_and(|(_reader, writer)| {
+        // SAFETY: the kernel reads only mapped memory.
+        let count = unsafe { libc::write(writer.as_raw_fd(), pointer.cast(), size_of::<T>()) };
+        usize::try_from(count) != Ok(size_of::<T>())
+    })
 }
 
 /// Writes a value, aligned or not.

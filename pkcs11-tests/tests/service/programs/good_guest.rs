@@ -85,3 +85,14 @@ fn tokens_work_under_an_old_seccomp_profile() {
         }
     });
 }
+
+#[test]
+fn an_invalid_pointer_is_refused_under_an_old_seccomp_profile() {
+    let deployment = Deployment::new(Route::Local);
+    in_child(|| {
+        apply_old_seccomp_profile();
+        let unmapped = std::ptr::without_provenance_mut(0x10000);
+        assert_eq!(call!(deployment.module, C_Initialize, unmapped), CKR_ARGUMENTS_BAD);
+        sign_and_write(&deployment);
+    });
+}
