@@ -89,10 +89,15 @@ fn tokens_work_under_an_old_seccomp_profile() {
 #[test]
 fn an_invalid_pointer_is_refused_under_an_old_seccomp_profile() {
     let deployment = Deployment::new(Route::Local);
+    // A container's profile is there before the library, which looks for `statx` only once.
+    let unused_copy = deployment.path("unused.so");
+    std::fs::copy(pkcs11_tests::module_path(), &unused_copy).unwrap();
+    let module = Module::load_from(&unused_copy);
     in_child(|| {
         apply_old_seccomp_profile();
         let unmapped = std::ptr::without_provenance_mut(0x10000);
-        assert_eq!(call!(deployment.module, C_Initialize, unmapped), CKR_ARGUMENTS_BAD);
-        sign_and_write(&deployment);
+        assert_eq!(call!(module, C_Initialize, unmapped), CKR_ARGUMENTS_BAD);
+        module.initialize(Path::new(&format!("config={}", deployment.config.display()))).unwrap();
+        module.user();
     });
 }
