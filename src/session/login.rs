@@ -37,11 +37,12 @@ fn warn_if_user_name_omitted(token: &Token, role: Role, pin: &[u8]) {
 }
 
 fn resume_or_log_in(
-    inherited: &InheritedLogin,
+    inherited: Option<&InheritedLogin>,
     token: &Token,
     name: Option<&str>,
     pin: &[u8],
 ) -> Result<Arc<Login>> {
+    let Some(inherited) = inherited else { return token.log_in(Role::User, name, pin) };
     let resume = || inherited.resume(token, name, Some(pin));
     match resume()?.map_or_else(|| token.log_in(Role::User, name, pin), Ok) {
         // The password may have changed just now.
@@ -61,8 +62,8 @@ impl Library {
         let role = role_for_user_type(user_type)?;
         let result = self.authenticate_and_set_login(session, role, || {
             let token = &session.slot.token;
-            match session.slot.inherited_login() {
-                Some(inherited) if role == Role::User => resume_or_log_in(&inherited, token, name, pin),
+            match role {
+                Role::User => resume_or_log_in(session.slot.inherited_login().as_ref(), token, name, pin),
                 _ => token.log_in(role, name, pin),
             }
         });
@@ -78,10 +79,7 @@ impl Library {
         let LocalSlot { token, password: Some(source), .. } = session.slot else { return None };
         Some(self.authenticate_and_set_login(session, Role::User, || {
             let inherited = session.slot.inherited_login();
-            let log_in = |pin: &[u8]| match &inherited {
-                Some(inherited) => resume_or_log_in(inherited, token, None, pin),
-                None => token.log_in(Role::User, None, pin),
-            };
+            let log_in = |pin: &[u8]| resume_or_log_in(inherited.as_ref(), token, None, pin);
             let resume =
                 || inherited.as_ref().map_or(Ok(None), |inherited| inherited.resume(token, None, None));
             let login = password_file::log_in_with(source, log_in, resume)?;

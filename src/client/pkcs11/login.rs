@@ -34,8 +34,8 @@ pub(crate) struct ClientLogin {
     sealed: Option<Arc<SealedLogin>>,
     /// The sequence number of this login, starting at 1. A PIN change also gets a new number.
     number: u64,
-    /// The sequence number of the original login, before any PIN change.
-    first_number: u64,
+    /// The sequence number of the original login, before any PIN change. `None` until the login is recorded.
+    first_number: Option<u64>,
     check: LoginCheckSchedule,
 }
 
@@ -43,7 +43,7 @@ impl ClientLogin {
     /// [`ClientSlotState::set_login`] gives it its numbers.
     fn new(user_type: CK_USER_TYPE) -> ClientLogin {
         let check = LoginCheckSchedule::from_now();
-        ClientLogin { user_type, secret: None, sealed: None, number: u64::MAX, first_number: u64::MAX, check }
+        ClientLogin { user_type, secret: None, sealed: None, number: 0, first_number: None, check }
     }
 
     pub(crate) fn is_resumable(&self) -> bool {
@@ -99,7 +99,7 @@ impl ClientSlotState {
     fn set_login(&mut self, application: u64, mut login: ClientLogin) -> Result<()> {
         self.logins += 1;
         login.number = self.logins;
-        login.first_number = login.first_number.min(login.number);
+        login.first_number.get_or_insert(login.number);
         login.check = LoginCheckSchedule::from_now();
         if let Some(application) = self.application(application) {
             application.login = Some(login.number);
@@ -225,8 +225,12 @@ impl Slot {
         presented: Option<PresentedPin<'_>>,
         only_if_changed: bool,
     ) -> Result<bool> {
-        let Some(sealed) = locked(&self.state).inherited_login.clone() else { return Ok(false) };
+        let Some(mut sealed) = locked(&self.state).inherited_login.clone() else { return Ok(false) };
         let Some(secret) = sealed.open(presented) else { return Ok(false) };
+        if presented.is_some() {
+            // This process's own children must present the PIN too.
+            Arc::make_mut(&mut sealed).without_pin = None;
+        }
         let words = match (only_if_changed, sealed.password_version) {
             (false, _) => vec![0, CKU_USER],
             (true, Some(version)) => vec![0, CKU_USER, version],
@@ -252,7 +256,15 @@ impl Slot {
 
     /// Turns to another host if the user or their password has not been replicated to this one yet, or its clock is ahead.
     fn avoids_lagging_host(&self, code: CK_RV, application: u64) -> bool {
-        matches!(code, CKR_PENDING | CKR_FUNCTION_FAILED) && self.hosts.try_avoid(application)
+        if !matches!(code, CKR_PENDING | CKR_FUNCTION_FAILED) {
+            return false;
+        }
+        let has_other = self.hosts.try_avoid(application);
+        if !has_other {
+            // No host is better than the others.
+            self.hosts.stop_avoiding();
+        }
+        has_other
     }
 
     /// Checks that the client's sessions and login state allow this login. These checks do not send the PIN, so they
@@ -345,7 +357,7 @@ impl Slot {
         let to = Destination::Application(id);
         if application
             .login
-            .is_some_and(|remote| login.as_ref().is_none_or(|login| remote < login.first_number))
+            .is_some_and(|remote| login.as_ref().is_none_or(|login| Some(remote) < login.first_number))
         {
             self.send_cleanup(
                 id,

@@ -68,8 +68,12 @@ impl PasswordCache {
         if known.credential_version != user.credential_version {
             return None;
         }
+        self.unseal_kek(user, password, &known.sealed_kek)
+    }
+
+    fn unseal_kek(&self, user: &User, password: &[u8], sealed: &[u8]) -> Option<Secret> {
         let key = Self::derive_cache_key(self.process_key.as_ref()?, user.header.id, password);
-        user_keys::unwrap(&key, b"verifier", &known.sealed_kek).ok()
+        user_keys::unwrap(&key, b"verifier", sealed).ok()
     }
 
     /// Returns the user's keys of that time, if this password was verified before and has been changed since.
@@ -78,8 +82,7 @@ impl PasswordCache {
             .correct_passwords
             .get(&user.header.id)
             .filter(|known| known.wrapped_keys != user.wrapped_keys)?;
-        let key = Self::derive_cache_key(self.process_key.as_ref()?, user.header.id, password);
-        let kek = user_keys::unwrap(&key, b"verifier", &known.sealed_kek).ok()?;
+        let kek = self.unseal_kek(user, password, &known.sealed_kek)?;
         UserKeys::unwrap(&kek, &known.wrapped_keys).ok()
     }
 

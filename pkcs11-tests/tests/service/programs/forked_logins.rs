@@ -136,6 +136,22 @@ fn a_worker_needs_no_access_to_the_file_unless_it_logs_out() {
 }
 
 #[test]
+fn a_worker_that_gives_the_pin_hands_on_a_login_that_needs_it() {
+    on_each_route(|deployment| {
+        deployment.sign(None).unwrap();
+        std::fs::remove_file(deployment.path("pin")).unwrap();
+        deployment.change_password(PIN, NEW_PIN, &[]);
+        in_workers(deployment, || {
+            deployment.sign(Some(PIN)).unwrap();
+            in_workers(deployment, || {
+                assert_eq!(deployment.sign(None), Err(CKR_FUNCTION_FAILED));
+                deployment.sign(Some(PIN)).unwrap();
+            });
+        });
+    });
+}
+
+#[test]
 fn a_worker_resumes_at_whichever_host_is_left() {
     let mut deployment = Deployment::new(Route::Local);
     let mut other = Host::start(&deployment.host.config);
