@@ -8,19 +8,25 @@ image_env=(PATH=/usr/bin HOME=/var/lib/strongroom XDG_DATA_HOME=/var/lib)
 
 list_libraries() { # list_libraries FILE…: like ldd
     local file
-    [ -n "${system_root:-}" ] || { ldd "$@" && return; }
-    for file; do "${runner[@]}" "$system_root/lib/ld-linux-$machine.so.1" --list "$file" | sed "s,$system_root,,"; done
+    for file; do
+        if [ -z "${system_root:-}" ]; then
+            ldd "$file"
+        else
+            "${runner[@]}" "$system_root/lib/ld-linux-$machine.so.1" --list "$file" | sed "s,$system_root,,"
+        fi || return
+    done
 }
 
 # Installs the command, the library, etcd, and the shared libraries that they need.
 image_tree() { # image_tree TREE COMMAND LIBRARY [ETCD]
-    local tree=$1 file
+    local tree=$1 file libraries
     mkdir -p "$tree"/{etc,tmp,var/lib/strongroom}
     install -D -m 755 "$2" "$tree$image_entrypoint"
     install -D -m 644 "$3" "$tree/usr/lib/pkcs11/libstrongroom.so"
     [ $# -lt 4 ] || install -D -m 755 "$4" "$tree/usr/libexec/strongroom/etcd"
     # Only indented lines name libraries.
-    for file in $(list_libraries "${@:2}" | grep -oE '[[:space:]]/[^ ]+\.so[^ :]*' | sort -u); do
+    libraries=$(list_libraries "${@:2}" | grep -oE '[[:space:]]/[^ ]+\.so[^ :]*' | sort -u)
+    for file in $libraries; do
         install -D -m 755 "$(realpath "${system_root:-}$file")" "$tree$file"
     done
     echo "strongroom:x:10001:10001::/var/lib/strongroom:/sbin/nologin" >"$tree/etc/passwd"

@@ -38,7 +38,7 @@ nginx_survives() { # nginx_survives WHERE engine|provider PIN|file lock|end-logi
     step "they serve" more 20
     step "it reloads with the old password" with_new_workers kill -HUP "$server"
     step "it serves" more 20
-    step "no login has failed" test "$(administer user list --json | grep -c '"failures": *[1-9]')" = 0
+    step "no login has failed" test "$(administer user list --json | grep -o '"failures":[0-9]*' | sort -u)" = '"failures":0'
     configure_nginx "$2" "$3"
     step "it reloads with the new password" with_new_workers "${nginx[@]}" -s reload
     step "it serves" more 20
