@@ -295,8 +295,8 @@ pub(crate) unsafe fn declare_list_output<T>(list: *const T, count: *const CK_ULO
 /// Some programs pass an arbitrary integer as the pointer, so unmapped memory yields `ArgumentsBad`.
 ///
 /// # Safety
-/// `pointer` is NULL or points to a NUL-terminated string. If the system allows `process_vm_readv`, it may also be an
-/// arbitrary integer.
+/// `pointer` is NULL or points to a NUL-terminated string. It may also be an arbitrary integer, as for
+/// [`read_if_mapped`].
 pub(crate) unsafe fn read_c_string(pointer: *const u8, max_length: usize) -> Result<Option<String>> {
     const MIN_PAGE_SIZE: usize = 4096;
     if pointer.is_null() {
@@ -309,7 +309,7 @@ pub(crate) unsafe fn read_c_string(pointer: *const u8, max_length: usize) -> Res
             // SAFETY: `read_if_mapped` has the same requirements as this function.
             unsafe { read_if_mapped(address)? };
         }
-        // SAFETY: `read_if_mapped` has checked that this page is mapped. On systems that forbid that check, the caller
+        // SAFETY: `read_if_mapped` has checked that this page is mapped. If it could not check, the caller
         // guarantees that the byte is part of the string.
         let byte = unsafe { read(address)? };
         if byte == 0 {

@@ -1,7 +1,7 @@
 //! Lets a forked child resume its parent's login after C_Initialize, although the password has changed since.
 
 use crate::audit_log::logins::AuthenticationMethod;
-use crate::records::login::seconds_since_boot;
+use crate::records::login::{CorrectPassword, seconds_since_boot};
 use crate::records::user::ReadUsers;
 use crate::records::user_keys::UserKeys;
 use crate::{Login, Role, Token};
@@ -22,6 +22,7 @@ pub struct InheritedLogin {
     authenticated_at: u64,
     /// Only if the parent gave no PIN. Otherwise the password cache has them, encrypted under that PIN.
     keys: Option<UserKeys>,
+    replaced_password: Option<CorrectPassword>,
 }
 
 impl InheritedLogin {
@@ -33,6 +34,7 @@ impl InheritedLogin {
             last_lock: login.last_lock,
             authenticated_at: login.authenticated_at,
             keys: login.is_without_pin.load(Ordering::Relaxed).then(|| login.keys.clone()),
+            replaced_password: login.replaced_password.get().cloned(),
         })
     }
 
@@ -58,7 +60,11 @@ impl InheritedLogin {
             return Ok(None);
         }
         let keys = match password {
-            Some(password) => token.verifiers.read().keys_of_replaced_password(&user, password),
+            Some(password) => token.verifiers.read().keys_of_replaced_password(
+                &user,
+                password,
+                self.replaced_password.as_ref(),
+            ),
             None => self.keys.clone(),
         };
         let Some(keys) = keys else { return Ok(None) };
@@ -72,7 +78,13 @@ impl InheritedLogin {
             AuthenticationMethod::ResumableLogin,
         ) {
             Err(Error::UserNotLoggedIn) => Ok(None),
-            restored => restored.map(Some),
+            Err(error) => Err(error),
+            Ok(login) => {
+                if let Some(password) = &self.replaced_password {
+                    login.replaced_password.get_or_init(|| password.clone());
+                }
+                Ok(Some(login))
+            }
         }
     }
 }

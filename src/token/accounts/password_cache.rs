@@ -3,7 +3,7 @@
 use crate::accounts::failures::FailureCounter;
 use crate::audit::failure_source::FailureSource;
 use crate::audit_log::logins::RecentAuditEvents;
-use crate::records::login::Login;
+use crate::records::login::{CorrectPassword, Login};
 use crate::records::user::{FailureTag, User};
 use crate::records::user_keys::{self, KdfParams, UserKeys};
 use std::collections::{HashMap, VecDeque};
@@ -34,13 +34,6 @@ pub(crate) struct PasswordCache {
     /// at the time of reading.
     pub(crate) logouts: HashMap<Id, (i64, u64)>,
     pub(crate) recent: RecentAuditEvents,
-}
-
-struct CorrectPassword {
-    credential_version: u64,
-    sealed_kek: Vec<u8>,
-    /// The user's keys under that KEK, which the record no longer has after a password change.
-    wrapped_keys: Vec<u8>,
 }
 
 /// Identifies a group of failed logins that are not stored yet: the user id, the `strictness` value in the user's
@@ -76,11 +69,16 @@ impl PasswordCache {
         user_keys::unwrap(&key, b"verifier", sealed).ok()
     }
 
-    /// Returns the user's keys of that time, if this password was verified before and has been changed since.
-    pub(super) fn keys_of_replaced_password(&self, user: &User, password: &[u8]) -> Option<UserKeys> {
-        let known = self
-            .correct_passwords
-            .get(&user.header.id)
+    /// Returns the user's keys of that time, if this is a login's password and it has been changed since. `replaced` is
+    /// that login's `replaced_password`.
+    pub(super) fn keys_of_replaced_password(
+        &self,
+        user: &User,
+        password: &[u8],
+        replaced: Option<&CorrectPassword>,
+    ) -> Option<UserKeys> {
+        let known = replaced
+            .or(self.correct_passwords.get(&user.header.id))
             .filter(|known| known.wrapped_keys != user.wrapped_keys)?;
         let kek = self.unseal_kek(user, password, &known.sealed_kek)?;
         UserKeys::unwrap(&kek, &known.wrapped_keys).ok()
@@ -106,8 +104,11 @@ impl PasswordCache {
             sealed_kek: self.encrypt_kek(user, password, kek)?,
             wrapped_keys: user.wrapped_keys.clone(),
         };
-        let before = self.correct_passwords.insert(user.header.id, known);
-        Ok(before.is_none_or(|before| before.credential_version != user.credential_version))
+        let Some(before) = self.correct_passwords.insert(user.header.id, known) else { return Ok(true) };
+        for login in self.logins().iter().filter(|login| login.user == user.header.id) {
+            login.replaced_password.get_or_init(|| before.clone());
+        }
+        Ok(before.credential_version != user.credential_version)
     }
 
     pub(crate) fn cache_wrong_password(&mut self, user: &User, password: &[u8], kek: &Secret) -> Result<()> {

@@ -168,6 +168,7 @@ fn forked_child_does_not_log_parent_logout() {
     let login = token.log_in(Role::User, None, b"pw-user").unwrap();
     let parents = Login {
         is_without_pin: false.into(),
+        replaced_password: Default::default(),
         authenticated_at: login.authenticated_at,
         logouts: 0,
         last_lock: 0,

@@ -152,6 +152,20 @@ fn a_worker_that_gives_the_pin_hands_on_a_login_that_needs_it() {
 }
 
 #[test]
+fn a_worker_presents_the_pin_of_the_login_whatever_its_parent_verified_later() {
+    on_each_route(|deployment| {
+        let session = deployment.sign(Some(PIN)).unwrap();
+        deployment.module.set_pin(session, PIN, NEW_PIN).unwrap();
+        deployment.module.set_pin(session, NEW_PIN, b"the third one").unwrap();
+        in_workers(deployment, || {
+            assert_eq!(deployment.sign(Some(NEW_PIN)), Err(CKR_PIN_INCORRECT));
+            deployment.sign(Some(PIN)).unwrap();
+            in_workers(deployment, || assert!(deployment.sign(Some(PIN)).is_ok()));
+        });
+    });
+}
+
+#[test]
 fn a_worker_resumes_at_whichever_host_is_left() {
     let mut deployment = Deployment::new(Route::Local);
     let mut other = Host::start(&deployment.host.config);
