@@ -24,8 +24,10 @@ image_tree() { # image_tree TREE COMMAND LIBRARY [ETCD]
     install -D -m 755 "$2" "$tree$image_entrypoint"
     install -D -m 644 "$3" "$tree/usr/lib/pkcs11/libstrongroom.so"
     [ $# -lt 4 ] || install -D -m 755 "$4" "$tree/usr/libexec/strongroom/etcd"
+    libraries=$(list_libraries "${@:2}")
+    ! grep 'not found' <<<"$libraries" >&2 || return
     # Only indented lines name libraries.
-    libraries=$(list_libraries "${@:2}" | grep -oE '[[:space:]]/[^ ]+\.so[^ :]*' | sort -u)
+    libraries=$(grep -oE '[[:space:]]/[^ ]+\.so[^ :]*' <<<"$libraries" | sort -u)
     for file in $libraries; do
         install -D -m 755 "$(realpath "${system_root:-}$file")" "$tree$file"
     done
