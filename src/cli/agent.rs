@@ -41,8 +41,8 @@ impl Run for Agent {
             let command = UnitCommand::from_current_command(context, &["agent"], &self.typed)?;
             return Ok(Output::text(render_unit(&command.into_source(context)?, metrics)?));
         }
-        let engine = etcd_config(context).map_err(mark_as_config_error)?;
+        let config = etcd_config(context).map_err(mark_as_config_error)?;
         let token = context.require_ready_token()?;
-        run_agent(token, &engine, self.metrics.address(engine.metrics)?, self.standby)
+        run_agent(token, &config, self.metrics.address(config.metrics)?, self.standby)
     }
 }

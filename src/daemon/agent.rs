@@ -20,7 +20,7 @@ use strongroom_token::Token;
 /// Replicates the token until a termination signal arrives, and serves the metrics at `monitor`.
 pub fn run_agent(
     token: &'static Token,
-    engine: &ClusterConfig,
+    config: &ClusterConfig,
     monitor: Option<SocketAddr>,
     is_standby: bool,
 ) -> CommandResult {
@@ -29,7 +29,7 @@ pub fn run_agent(
     monitor.map(|address| metrics_endpoint::serve(address, source)).transpose()?;
     service_log::start_service_log();
     migrate_log_in_background(token);
-    sync::run(token, engine, &service, is_standby).map_err(|error| match error {
+    sync::run(token, config, &service, is_standby).map_err(|error| match error {
         Error::ActionProhibited if token.was_removed_from_cluster().unwrap_or(false) => {
             Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").hint(
                 "no action is needed, but you can disable this host's agent. To rejoin, run `strongroom \

@@ -191,8 +191,7 @@ fn diagnose_key(path: &Path, algorithm: &Element<'_>, private: Option<&[u8]>) ->
         rfc5912::ID_DSA => unsupported_formats::unsupported_pem_block_error(path, DSA_PRIVATE_KEY_LABEL),
         rfc5912::ID_EC_PUBLIC_KEY => diagnose_curve(path, parameters, private.is_some()),
         rfc5912::RSA_ENCRYPTION | rfc5912::ID_RSASSA_PSS => {
-            let fields =
-                private.and_then(|diagnose_key| ber::split_first_element(diagnose_key).ok()?.0.children());
+            let fields = private.and_then(|encoded| ber::split_first_element(encoded).ok()?.0.children());
             if fields.is_some_and(|fields| is_multi_prime(&fields)) {
                 multi_prime_error(path)
             } else {

@@ -175,10 +175,7 @@ mod tests {
 
     fn parse_key_contents(text: &str) -> Option<Result<Vec<KeyFileContent>, String>> {
         let read = parse_jwk_file(Path::new("key.json"), text)?;
-        Some(
-            read.map(|parse_jwk_file| parse_jwk_file.into_iter().map(|item| item.kind).collect())
-                .map_err(|_| text.to_owned()),
-        )
+        Some(read.map(|items| items.into_iter().map(|item| item.kind).collect()).map_err(|_| text.to_owned()))
     }
 
     /// The Ed25519 example key from RFC 8037, appendix A.

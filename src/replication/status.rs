@@ -213,28 +213,23 @@ fn observe_peers(
 ) -> Result<()> {
     let members = host.member.token.members()?;
     let others = members.iter().filter(|member| member.id != host.member.signer.id);
-    let peer_statuses = others.map(|member| ObservedPeer {
+    let peers = others.map(|member| ObservedPeer {
         id: member.id,
         name: &member.name,
         status: HostStatus::find_published(&host.member, &all.kvs, member.id),
     });
-    let peer_statuses: Vec<ObservedPeer<'_>> = peer_statuses.collect();
-    let newest = peer_statuses
-        .iter()
-        .filter_map(|peer_statuses| peer_statuses.status.as_ref().map(|(_, status)| status.newest))
-        .max();
+    let peers: Vec<ObservedPeer<'_>> = peers.collect();
+    let newest = peers.iter().filter_map(|peer| peer.status.as_ref().map(|(_, status)| status.newest)).max();
     let newest = newest.unwrap_or(0).max(local.newest);
     host.report.metrics.cluster_revision = newest;
-    for (warning, line) in
-        host.report.peers.observe(&peer_statuses, newest, Instant::now(), SystemTime::now())
-    {
+    for (warning, line) in host.report.peers.observe(&peers, newest, Instant::now(), SystemTime::now()) {
         match warning {
             true => log::warn!("cluster: {line}"),
             false => log::info!("cluster: {line}"),
         }
     }
     host.report.condition.members = host.report.peers.member_states();
-    for unread in peer_statuses.iter().filter(|peer| peer.status.is_none()) {
+    for unread in peers.iter().filter(|peer| peer.status.is_none()) {
         let key = host.member.etcd_keys.status_key(unread.id);
         all.kvs
             .iter()
@@ -305,7 +300,7 @@ impl<'a> ClusterObserver<'a> {
             // Programs then write to etcd themselves, and no status tells of their changes.
             local.newest = EtcdWitness::load(&membership.store)?.map_or(0, |witness| witness.revision);
         }
-        let engine = found.map(|(all, endpoint)| (all.header.unwrap_or_default().revision, endpoint));
+        let etcd_revision = found.map(|(all, endpoint)| (all.header.unwrap_or_default().revision, endpoint));
         let mut overview = ClusterOverview {
             agent,
             is_managed: self.config.managed().is_some(),
@@ -315,7 +310,7 @@ impl<'a> ClusterObserver<'a> {
             is_older_copy,
             unreachable,
             newest,
-            etcd_revision: engine,
+            etcd_revision,
             members,
         };
         if overview.unreachable.is_none() {
@@ -333,13 +328,14 @@ impl<'a> ClusterObserver<'a> {
         &mut self,
         prefix: &[u8],
     ) -> std::result::Result<(etcd_messages::RangeResponse, String), EtcdError> {
-        let (engine, config) = (&mut self.client, self.config);
+        let client = &mut self.client;
+        let config = self.config;
         let fetch = async {
-            let connected = match engine.take() {
+            let connected = match client.take() {
                 Some(connected) => connected,
                 None => EtcdClient::connect(config).await?,
             };
-            let connected = engine.insert(connected);
+            let connected = client.insert(connected);
             Ok((connected.get_prefix(prefix).await?, connected.endpoint.clone()))
         };
         let result = self.runtime.block_on(async { tokio::time::timeout(self.time_limit, fetch).await });

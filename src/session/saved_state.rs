@@ -220,15 +220,15 @@ fn serialize_operations(operations: &mut SessionOperations) -> Result<Zeroizing<
 /// Parses the output of [`serialize_operations`].
 fn parse_saved_operations(body: &[u8]) -> Option<Vec<SavedOperation<'_>>> {
     fn read_u64(rest: &mut &[u8]) -> Option<u64> {
-        let (read_u64, after) = rest.split_first_chunk()?;
+        let (number, after) = rest.split_first_chunk()?;
         *rest = after;
-        Some(u64::from_le_bytes(*read_u64))
+        Some(u64::from_le_bytes(*number))
     }
     fn read_length_prefixed<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
         let length = usize::try_from(read_u64(rest)?).ok()?;
-        let (read_length_prefixed, after) = rest.split_at_checked(length)?;
+        let (field, after) = rest.split_at_checked(length)?;
         *rest = after;
-        Some(read_length_prefixed)
+        Some(field)
     }
     let mut rest = body;
     let mut operations = Vec::new();

@@ -94,12 +94,12 @@ impl ExportVerifier {
     /// Verifies and decrypts the next audit line.
     pub fn verified_audit_line(&mut self, sequence: u64, body: &[u8]) -> Result<Vec<u8>> {
         let next = is_next_sequence(self.log, sequence);
-        let verified_audit_line = encryption::decrypt_audit_line(&self.keys, sequence, body).filter(|_| next);
-        let verified_audit_line = verified_audit_line.ok_or_else(|| {
+        let line = encryption::decrypt_audit_line(&self.keys, sequence, body).filter(|_| next);
+        let line = line.ok_or_else(|| {
             Error::DeviceError.because(format_args!("entry {sequence} of the audit log was altered"))
         })?;
-        self.log = AuditTip { sequence: sequence - 1, ..self.log }.advance(&verified_audit_line);
-        Ok(verified_audit_line)
+        self.log = AuditTip { sequence: sequence - 1, ..self.log }.advance(&line);
+        Ok(line)
     }
 
     /// Decrypts a record body that is encrypted under a token-wide key, as opposed to a private object's own key.

@@ -69,8 +69,9 @@ pub enum MergeOutcome {
 /// Resolves a conflict. `local` is this file's record with the same id, if any.
 pub fn resolve_conflict(local: Option<&RecordRow>, remote: &RecordRow) -> MergeOutcome {
     let Some(local) = local else { return MergeOutcome::TakeRemote };
-    let (local_value, other) = (local.record.header.kind, remote.record.header.kind);
-    if local_value != other && local_value != RecordKind::Gone && other != RecordKind::Gone {
+    let local_kind = local.record.header.kind;
+    let remote_kind = remote.record.header.kind;
+    if local_kind != remote_kind && local_kind != RecordKind::Gone && remote_kind != RecordKind::Gone {
         return MergeOutcome::KindMismatch;
     }
     match Precedence::of(remote).cmp(&Precedence::of(local)) {
@@ -83,13 +84,13 @@ pub fn resolve_conflict(local: Option<&RecordRow>, remote: &RecordRow) -> MergeO
 /// Like [`resolve_conflict`], for when `remote` is already stored in etcd and `local` is not. If both are updates of
 /// the same earlier version, `remote` wins, because its write has already been acknowledged.
 pub fn resolve_conflict_with_unreplicated(local: &RecordRow, remote: &RecordRow) -> MergeOutcome {
-    let (local_value, other) = (&local.record.header, &remote.record.header);
+    let has_other_author = local.record.header.author != remote.record.header.author;
     let rank = |row: &RecordRow| {
         let Precedence { restore_count, is_tombstone, strictness, version, epoch, .. } = Precedence::of(row);
         (restore_count, is_tombstone, strictness, version, epoch)
     };
     match resolve_conflict(Some(local), remote) {
-        MergeOutcome::KeepLocal if local_value.author != other.author && rank(local) == rank(remote) => {
+        MergeOutcome::KeepLocal if has_other_author && rank(local) == rank(remote) => {
             MergeOutcome::TakeRemote
         }
         verdict => verdict,

@@ -210,11 +210,11 @@ mod tests {
 
     /// Builds a 512-byte page filled with 7s, with the given page type, cell count and content offset.
     fn test_btree_page(head: usize, kind: u8, cells: u16, content: u16) -> Vec<u8> {
-        let mut test_btree_page = vec![7; 512];
-        test_btree_page[head] = kind;
-        test_btree_page[head + 3..head + 5].copy_from_slice(&cells.to_be_bytes());
-        test_btree_page[head + 5..head + 7].copy_from_slice(&content.to_be_bytes());
-        test_btree_page
+        let mut page = vec![7; 512];
+        page[head] = kind;
+        page[head + 3..head + 5].copy_from_slice(&cells.to_be_bytes());
+        page[head + 5..head + 7].copy_from_slice(&content.to_be_bytes());
+        page
     }
 
     #[test]

@@ -66,15 +66,15 @@ impl MigrationFixture {
 fn import_rows(output: &str) -> Vec<[String; 4]> {
     let response: Json = serde_json::from_str(output).expect("JSON");
     let data = if response["error_code"] == 0 { &response["data"] } else { &response["shown"] };
-    let import_rows = data["objects"].as_array().expect("objects").iter();
-    let mut import_rows: Vec<_> = import_rows
+    let rows = data["objects"].as_array().expect("objects").iter();
+    let mut rows: Vec<_> = rows
         .map(|row| {
             ["object", "outcome", "label", "key_id"]
                 .map(|field| row[field].as_str().expect("text").to_owned())
         })
         .collect();
-    import_rows.sort();
-    import_rows
+    rows.sort();
+    rows
 }
 
 #[test]

@@ -28,9 +28,9 @@ fn completion_command(line: &str) -> String {
 const LOGIN_COMMAND: &str = "strongroom login alice --password-file password";
 
 fn terminal_fixture() -> CliFixture {
-    let terminal_fixture = CliFixture::new();
-    terminal_fixture.write("password", "battery-staple\n");
-    terminal_fixture
+    let fixture = CliFixture::new();
+    fixture.write("password", "battery-staple\n");
+    fixture
 }
 
 #[test]

@@ -32,7 +32,7 @@ fn create_named_object(
 fn read_object_name(module: &Module, session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE) -> String {
     let read = |kind| module.attribute(session, object, kind);
     match read(CKA_ID).or_else(|_| read(CKA_APPLICATION)) {
-        Ok(read_object_name) => String::from_utf8(read_object_name).expect("text"),
+        Ok(name) => String::from_utf8(name).expect("text"),
         Err(code) => {
             assert_eq!(code, CKR_ATTRIBUTE_TYPE_INVALID);
             BUILT_IN_OBJECT_NAME.into()

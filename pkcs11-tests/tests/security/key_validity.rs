@@ -102,14 +102,14 @@ impl TestKeys {
     }
 
     /// Calls a `C_…Init` function and returns its code. Cancels the operation if it started.
-    fn try_init(&self, try_init: Option<InitFn>, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) -> CK_RV {
-        let try_init = try_init.expect("function");
+    fn try_init(&self, init: Option<InitFn>, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) -> CK_RV {
+        let init = init.expect("function");
         // SAFETY: the function pointer comes from the loaded module, and the mechanism outlives the call.
-        let code = unsafe { try_init(self.session, &mut mechanism(kind), key) };
+        let code = unsafe { init(self.session, &mut mechanism(kind), key) };
         if code == CKR_OK {
             // SAFETY: the function pointer comes from the loaded module, and a NULL mechanism is allowed: it cancels
             // the operation.
-            assert_eq!(unsafe { try_init(self.session, null_mut(), 0) }, CKR_OK);
+            assert_eq!(unsafe { init(self.session, null_mut(), 0) }, CKR_OK);
         }
         code
     }

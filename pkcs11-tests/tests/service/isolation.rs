@@ -147,9 +147,9 @@ fn start_service() -> (TempDir, PathBuf, Service) {
 
 /// Starts a client process and logs it in to the service.
 fn logged_in_client(service: &Service) -> Role {
-    let mut logged_in_client = Role::start(&service.client, "role_client");
-    assert_eq!(logged_in_client.request("open it"), "0");
-    logged_in_client
+    let mut client = Role::start(&service.client, "role_client");
+    assert_eq!(client.request("open it"), "0");
+    client
 }
 
 /// Counts the occurrences of these bytes in a process's writable memory.

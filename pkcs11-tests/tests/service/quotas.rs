@@ -172,9 +172,9 @@ fn role_client() {
 }
 
 fn client_under_account(service: &Service, account: u32) -> Role {
-    let mut client_under_account = Role::start(&service.client, "role_client");
-    assert_eq!(client_under_account.request(&format!("become {account}")), "0");
-    client_under_account
+    let mut client = Role::start(&service.client, "role_client");
+    assert_eq!(client.request(&format!("become {account}")), "0");
+    client
 }
 
 /// Threat model, "The service": the program's account, without a PIN
@@ -287,8 +287,8 @@ fn as_root_other_accounts_cannot_drain_the_service() {
 /// Returns the output of `serve status`, which has a line for each client.
 fn serve_status_output(config: &Path) -> String {
     let mut command = cli::program();
-    let serve_status_output = command.args(["serve", "status", "--socket"]).arg(socket(config)).output();
-    String::from_utf8(serve_status_output.expect("the command").stdout).expect("text")
+    let output = command.args(["serve", "status", "--socket"]).arg(socket(config)).output();
+    String::from_utf8(output.expect("the command").stdout).expect("text")
 }
 
 /// Counts the service's clients that belong to this test.

@@ -129,23 +129,22 @@ const SHARE_COMMANDS: [&str; 3] = ["key open", "key close", "key set-approvers"]
 /// Creates a CLI fixture with a new token, and copies into its directory the key and certificate files that the
 /// commands import.
 fn token_with_import_files(files: &CliFixture) -> CliFixture {
-    let token_with_import_files = CliFixture::new();
+    let fixture = CliFixture::new();
     for name in ["own.pem", "other.pem", "own.crt", "own.p12", "bytes", "message"] {
-        token_with_import_files.write(name, files.read(name));
+        fixture.write(name, files.read(name));
     }
-    token_with_import_files
+    fixture
 }
 
 fn import_file_fixture() -> CliFixture {
-    let import_file_fixture = CliFixture::new();
-    import_file_fixture.openssl("genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out own.pem");
-    import_file_fixture.openssl("genpkey -algorithm ED25519 -out other.pem");
-    import_file_fixture.openssl("req -x509 -key own.pem -subj /CN=own -days 3650 -out own.crt");
-    import_file_fixture
-        .openssl("pkcs12 -export -inkey own.pem -in own.crt -passout pass:secret -out own.p12");
-    import_file_fixture.write("bytes", [7; 32]);
-    import_file_fixture.write("message", "no key");
-    import_file_fixture
+    let fixture = CliFixture::new();
+    fixture.openssl("genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out own.pem");
+    fixture.openssl("genpkey -algorithm ED25519 -out other.pem");
+    fixture.openssl("req -x509 -key own.pem -subj /CN=own -days 3650 -out own.crt");
+    fixture.openssl("pkcs12 -export -inkey own.pem -in own.crt -passout pass:secret -out own.p12");
+    fixture.write("bytes", [7; 32]);
+    fixture.write("message", "no key");
+    fixture
 }
 
 /// Builds a command that reaches this token through its service.

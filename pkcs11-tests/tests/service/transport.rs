@@ -74,21 +74,15 @@ impl Deployment {
 
     /// Enrols a client that knows its hosts by these names or IP addresses. Returns its configuration.
     fn enrolled_client_config(&self, name: &str, hosts: &[&str]) -> PathBuf {
-        let enrolled_client_config = self.temp_dir.path().join(name).join("config.toml");
+        let config = self.temp_dir.path().join(name).join("config.toml");
         let first = &self.hosts[0].address;
-        run_for_json(
-            &enrolled_client_config,
-            &["enroll", &create_enrolment_string(&self.config, name, &[first], &[])],
-        );
+        run_for_json(&config, &["enroll", &create_enrolment_string(&self.config, name, &[first], &[])]);
         let hosts: Vec<_> = hosts.iter().map(|host| format!("\"tls:{host}:{HOST_PORT}\"")).collect();
         let edit = |line: &str| match line.starts_with("service =") {
             true => format!("service = [{}]\n", hosts.join(", ")),
             false => format!("{line}\n"),
         };
-        write_config_with_log(
-            &enrolled_client_config,
-            &read_file_or_empty(&enrolled_client_config).lines().map(edit).collect::<String>(),
-        )
+        write_config_with_log(&config, &read_file_or_empty(&config).lines().map(edit).collect::<String>())
     }
 
     /// Writes a client configuration that uses the first host's Unix socket, and returns its path.

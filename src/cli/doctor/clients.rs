@@ -10,7 +10,7 @@ pub(crate) fn check_client_programs() -> Vec<Finding> {
 }
 
 fn path_in_home(rest: &str) -> Option<PathBuf> {
-    std::env::var_os("HOME").map(|path_in_home| Path::new(&path_in_home).join(rest))
+    std::env::var_os("HOME").map(|home| Path::new(&home).join(rest))
 }
 
 /// Reads the files of a directory, and returns each path with its text.

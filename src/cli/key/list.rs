@@ -77,7 +77,7 @@ const GIVEN_BY_INDEX: usize = KEY_TYPE_INDEX + 1;
 
 /// Looks up the value of one of the [`ROW_ATTRIBUTES`].
 fn lookup_row_attribute(values: &[Result<Value, Error>], kind: AttributeType) -> Option<&Value> {
-    values.get(ROW_ATTRIBUTES.iter().position(|describe_key| *describe_key == kind)?)?.as_ref().ok()
+    values.get(ROW_ATTRIBUTES.iter().position(|listed| *listed == kind)?)?.as_ref().ok()
 }
 
 /// Returns a key version's series ID (shared by all versions of the key) and version number, or `None` if the version

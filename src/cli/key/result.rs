@@ -33,8 +33,8 @@ fn write_to_file_or_stdout(
     to_json: impl Fn(&[u8]) -> Json,
 ) -> CommandResult {
     let Some(path) = path else {
-        let to_json = to_json(&bytes);
-        return Ok(Output::bytes(bytes, to_json));
+        let json = to_json(&bytes);
+        return Ok(Output::bytes(bytes, json));
     };
     write_new(path, contents, &bytes)?;
     let (length, path) = (bytes.len(), path.display().to_string());

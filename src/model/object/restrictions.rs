@@ -450,7 +450,7 @@ impl Restrictions {
     /// Merges another host's restrictions into these.
     pub fn merge(&mut self, other: &Restrictions) {
         let new = |one: &RestrictionStatement, to: &Restrictions| {
-            to.version_vector.get(&one.author).is_none_or(|version_vector| one.number > *version_vector)
+            to.version_vector.get(&one.author).is_none_or(|known| one.number > *known)
         };
         let kept_local =
             self.statements.iter().filter(|one| other.statements.contains(one) || new(one, other));

@@ -158,7 +158,7 @@ fn record_samples(
     kind: RecordKind,
     id: Id,
 ) -> Vec<(&'static str, Vec<u8>)> {
-    let mut record_samples = Vec::new();
+    let mut samples = Vec::new();
     for (name, query) in [
         ("body", "SELECT body FROM records WHERE kind = ?2 AND id = ?1"),
         ("element", "SELECT element FROM records WHERE kind = ?2 AND id = ?1"),
@@ -169,10 +169,10 @@ fn record_samples(
         let rows = statement.query_map(params![id.0, kind as u8], |row| row.get::<_, Vec<u8>>(0)).unwrap();
         for bytes in rows.map(|row| row.unwrap()) {
             let step = (bytes.len() / 2).max(16);
-            record_samples.extend(bytes.windows(16).step_by(step).map(|piece| (name, piece.to_vec())));
+            samples.extend(bytes.windows(16).step_by(step).map(|piece| (name, piece.to_vec())));
         }
     }
-    record_samples
+    samples
 }
 
 /// Returns the label and page number of each sample of deleted data that is still present in the token's files.

@@ -49,9 +49,7 @@ pub(crate) fn find_nonzero_unused_bytes(
 
 impl PageWalker {
     fn big_endian_number(&self, at: usize, length: usize) -> usize {
-        self.file[at..at + length]
-            .iter()
-            .fold(0, |big_endian_number, byte| big_endian_number << 8 | usize::from(*byte))
+        self.file[at..at + length].iter().fold(0, |number, byte| number << 8 | usize::from(*byte))
     }
 
     /// Reads a SQLite varint, and returns its value and end offset.

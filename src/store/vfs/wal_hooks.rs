@@ -173,12 +173,12 @@ fn remember_conflict_and_check_ok(outcome: std::result::Result<(), WalConflict>)
 /// Returns and clears this thread's last WAL conflict, as an error. A conflict means that the token file could not be
 /// opened because another process uses it with a different WAL or path.
 pub(crate) fn last_wal_conflict() -> Option<Error> {
-    let last_wal_conflict = LAST_CONFLICT.take()?;
+    let conflict = LAST_CONFLICT.take()?;
     let process = |number: i32| match number {
         0 => "a process in another container or on another host".to_owned(),
         number => format!("process {number}"),
     };
-    Some(match last_wal_conflict {
+    Some(match conflict {
         WalConflict::WalUnlinked(number) => location::report_setup_error(
             Error::DeviceRemoved,
             format!(

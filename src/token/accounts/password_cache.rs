@@ -150,7 +150,7 @@ impl PasswordCache {
     }
 
     pub(crate) fn register_login(&mut self, login: &Arc<Login>) {
-        self.logins.retain(|logins| logins.strong_count() > 0);
+        self.logins.retain(|login| login.strong_count() > 0);
         self.logins.push(Arc::downgrade(login));
     }
 

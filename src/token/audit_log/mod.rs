@@ -279,10 +279,10 @@ impl PendingLoginCounts {
         }
         let now = SystemTime::now();
         let fresh = || UserLoginCounts { principal, logins: 0, logouts: 0, first: now, last: now };
-        let record_event = self.users.entry(user).or_insert_with(fresh);
-        record_event.logins += u64::from(is_login);
-        record_event.logouts += u64::from(!is_login);
-        record_event.last = now;
+        let counts = self.users.entry(user).or_insert_with(fresh);
+        counts.logins += u64::from(is_login);
+        counts.logouts += u64::from(!is_login);
+        counts.last = now;
     }
 
     /// Adds back counts that were taken for an audit write that then failed.

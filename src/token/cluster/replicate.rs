@@ -77,8 +77,13 @@ fn grantees(row: &RecordRow) -> impl Iterator<Item = Id> {
 /// The source and destination tokens of a copy, with the login at each.
 struct CloneTransfer<'a> {
     to: &'a Token,
-    from: (Arc<Store>, &'a Arc<Login>),
-    destination: (Arc<Store>, &'a Arc<Login>),
+    source: TransferSide<'a>,
+    destination: TransferSide<'a>,
+}
+
+struct TransferSide<'a> {
+    store: Arc<Store>,
+    login: &'a Arc<Login>,
 }
 
 /// An object prepared for the destination, in the form in which it will be stored.
@@ -161,17 +166,17 @@ impl Token {
             let note = |event, copied: &PreparedCopy| {
                 PendingAuditEntry::of(event).object(copied.row.record.header.id)
             };
-            let origin = self.audit_origin_name(&transfer.from.0)?;
+            let origin = self.audit_origin_name(&transfer.source.store)?;
             to.migrate_audit_log()?;
-            let restriction_rows = restrictions::load_restrictions_rows(&*transfer.from.0)?;
+            let restriction_rows = restrictions::load_restrictions_rows(&*transfer.source.store)?;
             let users = new.iter().flat_map(|copied| &copied.grantees);
             let users = users.map(|user| (user.header.id, user.clone())).collect();
             self.audit_export(&transfer, ids, new.iter().map(|copied| note(Event::ReplicatedOut, copied)))?;
-            to.write(&transfer.destination.0, WriteDurability::AsConfigured, |change| {
-                check_login_valid(change, transfer.destination.1)?;
+            to.write(&transfer.destination.store, WriteDurability::AsConfigured, |change| {
+                check_login_valid(change, transfer.destination.login)?;
                 restrictions::merge_for_keys(change, &restriction_rows, copies.iter().map(|copied| &copied.row))?;
                 let mut importer =
-                    RecordImporter::new(change, transfer.destination.1, ImportSource::Clone(&users, None))?;
+                    RecordImporter::new(change, transfer.destination.login, ImportSource::Clone(&users, None))?;
                 for copied in &new {
                     if let ImportOutcome::Rejected(_) = importer.import(change, &copied.row, false)? {
                         return Err(build_prohibited_error(
@@ -180,7 +185,7 @@ impl Token {
                         ));
                     }
                     let import_note = note(Event::ReplicatedIn, copied).detail("from", &origin);
-                    change.audit(Some(transfer.destination.1), import_note)?;
+                    change.audit(Some(transfer.destination.login), import_note)?;
                 }
                 Ok(())
             })?;
@@ -197,34 +202,35 @@ impl Token {
         id: Id,
     ) -> Result<PreparedCopy> {
         let row = transfer
-            .from
-            .0
+            .source
+            .store
             .full_record(id)?
             .filter(|row| row.record.header.content_kind() == RecordKind::Object);
         let row = row.ok_or_else(|| build_no_such_object_error(id))?;
-        let owner = record_owner(&row.record, |record| transfer.from.0.decrypt_body(record, BodyKey::Seal))?;
+        let owner =
+            record_owner(&row.record, |record| transfer.source.store.decrypt_body(record, BodyKey::Seal))?;
         let mut row = transfer.reencrypt_for_destination(&row)?;
         let private = row.record.header.owner != Id::NONE;
         for access in [access, destination] {
             policy::may_access_record(access, Operation::Replicate, owner, private)?;
         }
-        if closed::is_closed(&*transfer.from.0, &row) {
+        if closed::is_closed(&*transfer.source.store, &row) {
             return Err(build_prohibited_error(format_args!(
                 "the key {id} has approvers, and such a key is never copied to another token"
             )));
         }
         if transfer.bypasses_quorum()? {
-            if transfer.from.1.role == Role::Officer {
+            if transfer.source.login.role == Role::Officer {
                 return Err(build_other_quorum_error("objects that an officer copies"));
             } else if transfer.is_trusted(&row)? {
                 return Err(build_other_quorum_error("keys and certificates with CKA_TRUSTED"));
             }
         }
-        let present = transfer.destination.0.full_record(id)?;
+        let present = transfer.destination.store.full_record(id)?;
         if let Some(present) = present.as_ref().filter(|row| row.record.header.kind == RecordKind::Object) {
             // The object may have a different owner at the destination by now.
             let owner = record_owner(&present.record, |record| {
-                transfer.destination.0.decrypt_body(record, BodyKey::Seal)
+                transfer.destination.store.decrypt_body(record, BodyKey::Seal)
             })?;
             let private = present.record.header.owner != Id::NONE;
             policy::may_access_record(destination, Operation::Replicate, owner, private)?;
@@ -250,12 +256,12 @@ impl Token {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         Self::require_officer(destination, Operation::ManageUsers)?;
         let transfer = self.begin_transfer(access, to, destination)?;
-        let user = transfer.from.0.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
+        let user = transfer.source.store.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
         let id = user.header.id;
         let row = transfer.reencrypt_for_destination(
-            &transfer.from.0.full_record(id)?.ok_or_else(|| build_no_such_user_error(name))?,
+            &transfer.source.store.full_record(id)?.ok_or_else(|| build_no_such_user_error(name))?,
         )?;
-        let present = transfer.destination.0.full_record(id)?;
+        let present = transfer.destination.store.full_record(id)?;
         // The destination's user record may differ from the source's, because the record was adapted to the destination
         // when it was first copied.
         let import_outcome = transfer.decide_import_outcome(present.as_ref(), &row)?;
@@ -265,8 +271,8 @@ impl Token {
         if import_outcome == ImportOutcome::Unchanged {
             return Ok(ImportOutcome::Unchanged);
         }
-        let policy = transfer.from.0.reset_policy()?;
-        if transfer.destination.0.reset_policy()? != policy {
+        let policy = transfer.source.store.reset_policy()?;
+        if transfer.destination.store.reset_policy()? != policy {
             return Err(build_prohibited_error("the tokens have different reset policies"));
         }
         if transfer.bypasses_quorum()? {
@@ -274,17 +280,19 @@ impl Token {
         }
         let import_note = PendingAuditEntry::of(Event::ReplicatedIn)
             .user(user.audit_principal())
-            .detail("from", self.audit_origin_name(&transfer.from.0)?);
+            .detail("from", self.audit_origin_name(&transfer.source.store)?);
         let reset = self.audit_user_export(&transfer, officer, policy, &user)?;
-        to.write(&transfer.destination.0, WriteDurability::AsConfigured, |change| {
-            check_login_valid(change, transfer.destination.1)?;
+        to.write(&transfer.destination.store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, transfer.destination.login)?;
             let before = change.user(id)?;
             let users = BTreeMap::new();
             let origin = ImportSource::Clone(&users, reset);
-            match RecordImporter::new(change, transfer.destination.1, origin)?.import(change, &row, false)? {
+            match RecordImporter::new(change, transfer.destination.login, origin)?
+                .import(change, &row, false)?
+            {
                 ImportOutcome::Imported => {
                     before.map_or(Ok(()), |before| check_objects_stay_readable(change, &before))?;
-                    change.audit(Some(transfer.destination.1), import_note)
+                    change.audit(Some(transfer.destination.login), import_note)
                 }
                 ImportOutcome::Rejected(_) => Err(build_prohibited_error(format_args!(
                     "the destination has another user named {}",
@@ -317,8 +325,8 @@ impl Token {
         }
         Ok(CloneTransfer {
             to,
-            from: (source_store, login(access)?),
-            destination: (destination_store, login(destination)?),
+            source: TransferSide { store: source_store, login: login(access)? },
+            destination: TransferSide { store: destination_store, login: login(destination)? },
         })
     }
 
@@ -337,8 +345,8 @@ impl Token {
         let (mut destination, mut missing, mut data_key) = (Vec::new(), Vec::new(), None);
         for grantee in grantees {
             // A user deleted at the source cannot decrypt the object at either token.
-            let Some(source_user) = transfer.from.0.user(grantee)? else { continue };
-            let Some(destination_user) = transfer.destination.0.user(grantee)? else {
+            let Some(source_user) = transfer.source.store.user(grantee)? else { continue };
+            let Some(destination_user) = transfer.destination.store.user(grantee)? else {
                 missing.push(source_user.name);
                 continue;
             };
@@ -381,13 +389,14 @@ impl Token {
         row: &RecordRow,
         owner: Id,
     ) -> Result<Option<Secret>> {
-        let (id, login) = (row.record.header.id, transfer.from.1);
+        let (id, login) = (row.record.header.id, transfer.source.login);
         let of = |grantee: Id| row.keys.iter().find(|(of, _)| *of == grantee).map(|(_, wrapped)| wrapped);
         if let Some(wrapped) = of(login.user) {
             return open_data_key(login, id, wrapped).map(Some);
         }
-        let officer = transfer.from.0.user(login.user)?.filter(|user| !user.reset_key.is_empty());
-        let (Some(officer), Some(owner), Some(wrapped)) = (officer, transfer.from.0.user(owner)?, of(owner))
+        let officer = transfer.source.store.user(login.user)?.filter(|user| !user.reset_key.is_empty());
+        let (Some(officer), Some(owner), Some(wrapped)) =
+            (officer, transfer.source.store.user(owner)?, of(owner))
         else {
             return Ok(None);
         };
@@ -406,20 +415,22 @@ impl Token {
         ids: &[Id],
         notes: impl Iterator<Item = PendingAuditEntry>,
     ) -> Result<()> {
-        let to = transfer.to.audit_origin_name(&transfer.destination.0)?;
-        if transfer.from.1.role == Role::Officer {
+        let to = transfer.to.audit_origin_name(&transfer.destination.store)?;
+        if transfer.source.login.role == Role::Officer {
             self.catch_up_for_act()?;
         }
-        self.write(&transfer.from.0, WriteDurability::AsConfigured, |change| {
-            check_login_valid(change, transfer.from.1)?;
-            if transfer.from.1.role == Role::Officer {
-                self.require_officers_approval(change, Some(transfer.from.1), || {
+        self.write(&transfer.source.store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, transfer.source.login)?;
+            if transfer.source.login.role == Role::Officer {
+                self.require_officers_approval(change, Some(transfer.source.login), || {
                     Act::new(&acts::KEY_REPLICATE)
                         .with_each("object", BTreeSet::from_iter(ids))
                         .with("clone", transfer.describe_destination(&to))
                 })?;
             }
-            notes.into_iter().try_for_each(|note| change.audit(Some(transfer.from.1), note.detail("to", &to)))
+            notes
+                .into_iter()
+                .try_for_each(|note| change.audit(Some(transfer.source.login), note.detail("to", &to)))
         })
     }
 
@@ -432,9 +443,9 @@ impl Token {
         policy: ResetPolicy,
         user: &User,
     ) -> Result<Option<ResetKey>> {
-        let to = transfer.to.audit_origin_name(&transfer.destination.0)?;
+        let to = transfer.to.audit_origin_name(&transfer.destination.store)?;
         let note = PendingAuditEntry::of(Event::ReplicatedOut).user(user.audit_principal()).detail("to", &to);
-        self.write_act(&transfer.from.0, WriteDurability::AsConfigured, |change| {
+        self.write_act(&transfer.source.store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             self.require_officers_approval(change, Some(officer), || {
                 acts::USER_REPLICATE.with(&[
@@ -467,16 +478,17 @@ impl CloneTransfer<'_> {
 
     /// Returns whether the destination has an officers' quorum whose approvers are not asked at the source.
     fn bypasses_quorum(&self) -> Result<bool> {
-        let destination = Authority::officers(&*self.destination.0)?;
-        Ok(!destination.is_empty() && destination != Authority::officers(&*self.from.0)?)
+        let destination = Authority::officers(&*self.destination.store)?;
+        Ok(!destination.is_empty() && destination != Authority::officers(&*self.source.store)?)
     }
 
     /// Returns whether an officer has trusted an object of the user at the source. Trust is in an index term at first,
     /// and in the record once its owner has rewritten it.
     fn is_trusted(&self, row: &RecordRow) -> Result<bool> {
-        let (store, header) = (&self.destination.0, &row.record.header);
-        let wrapped = row.keys.iter().find(|(grantee, _)| *grantee == self.from.1.user);
-        let key = wrapped.map(|(_, wrapped)| open_data_key(self.from.1, header.id, wrapped)).transpose()?;
+        let (store, header) = (&self.destination.store, &row.record.header);
+        let wrapped = row.keys.iter().find(|(grantee, _)| *grantee == self.source.login.user);
+        let key =
+            wrapped.map(|(_, wrapped)| open_data_key(self.source.login, header.id, wrapped)).transpose()?;
         let body = store.decrypt_body(&row.record, key.as_ref().map_or(BodyKey::Seal, BodyKey::Data))?;
         let has_term = |term: &_| Ok(store.row_has_term(row, header.owner, term));
         Ok(trusted::apply_trust_with(header, Object::decode(&body)?, has_term)?.flag(CKA_TRUSTED))
@@ -508,20 +520,20 @@ impl CloneTransfer<'_> {
     /// keys.
     fn reencrypt_for_destination(&self, row: &RecordRow) -> Result<RecordRow> {
         self.destination
-            .0
-            .reencrypt_for_current_epoch(row, |record| self.from.0.decrypt_body(record, BodyKey::Seal))
+            .store
+            .reencrypt_for_current_epoch(row, |record| self.source.store.decrypt_body(record, BodyKey::Seal))
     }
 
     /// Verifies the record's integrity, if the user logged in at the destination can decrypt it.
     fn check_integrity(&self, row: &RecordRow) -> Result<()> {
-        let (id, login) = (row.record.header.id, self.destination.1);
+        let (id, login) = (row.record.header.id, self.destination.login);
         let key = match row.keys.iter().find(|(grantee, _)| *grantee == login.user) {
             Some((_, wrapped)) => Some(open_data_key(login, id, wrapped)?),
             None if row.record.header.owner == Id::NONE => None,
             None => return Ok(()),
         };
         let key = key.as_ref().map_or(BodyKey::Seal, BodyKey::Data);
-        Object::decode(&self.destination.0.decrypt_body(&row.record, key)?).map(drop)
+        Object::decode(&self.destination.store.decrypt_body(&row.record, key)?).map(drop)
     }
 }
 

@@ -9,17 +9,17 @@ fn second_seal_config(fixture: &TokenFixture) -> SealConfig {
 }
 
 fn seal_audit_events(token: &Token, officer: &Arc<Login>) -> Vec<String> {
-    let mut seal_audit_events = Vec::new();
+    let mut events = Vec::new();
     let take = |entry: crate::audit::AuditEntry, _: &[u8]| {
         if entry.event.starts_with("seal-") {
             let details: Vec<_> =
                 entry.details.iter().map(|(name, value)| format!("{name}={value}")).collect();
-            seal_audit_events.push(format!("{} {}", entry.event, details.join(" ")));
+            events.push(format!("{} {}", entry.event, details.join(" ")));
         }
         true
     };
     token.read_audit_log(read_write_access(officer), 1, take).unwrap();
-    seal_audit_events
+    events
 }
 
 #[test]

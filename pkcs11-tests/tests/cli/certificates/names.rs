@@ -11,9 +11,9 @@ fn read_der_subject(vault: &CliFixture, kind: &str, file: &str) -> String {
 }
 
 fn certificate_details(vault: &CliFixture, file: &str) -> (String, Vec<String>) {
-    let certificate_details = vault.json(&["certificate", "show", file]);
-    let names = serde_json::from_value(certificate_details["names"].clone()).expect("names");
-    (certificate_details["subject"].as_str().expect("a subject").to_owned(), names)
+    let details = vault.json(&["certificate", "show", file]);
+    let names = serde_json::from_value(details["names"].clone()).expect("names");
+    (details["subject"].as_str().expect("a subject").to_owned(), names)
 }
 
 #[test]

@@ -97,7 +97,7 @@ fn probe_derivation(row: &Mechanism, key_type: u64) -> impl Iterator<Item = (Par
 /// Returns whether a derivation copies bits of its base key when called with the first accepted test parameters. The
 /// key-protection rules handle copying with other parameters.
 fn copies_base_key_bits(row: &Mechanism) -> Option<bool> {
-    probe_derivation(row, CKK_GENERIC_SECRET).next().map(|(.., copies_base_key_bits)| copies_base_key_bits)
+    probe_derivation(row, CKK_GENERIC_SECRET).next().map(|(.., copies_bits)| copies_bits)
 }
 
 /// Returns the first mechanism for which `is_leaky` is true. Panics if a mechanism cannot be called, since it would go
