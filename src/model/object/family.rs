@@ -53,6 +53,19 @@ impl KeyFamily {
         KeyFamily { active: oldest.map(|(number, id)| ActiveVersion { number, id }) }
     }
 
+    /// Returns the active version's id, for a caller that knows no numbers. Older releases have not `recorded` it, so it
+    /// is then known only if all other versions are retired.
+    pub fn find_active_id(
+        recorded: Option<RawId>,
+        versions: impl IntoIterator<Item = KeyVersion>,
+    ) -> Option<RawId> {
+        let mut unretired = versions.into_iter().filter(|version| !version.is_marked_retired);
+        match (recorded, unretired.next(), unretired.next()) {
+            (None, Some(only), None) => Some(only.id),
+            _ => recorded,
+        }
+    }
+
     /// A version that may be newer than the active one is pending, because its attributes decide when it is read.
     pub fn state(self, version: KeyVersion) -> VersionState {
         match self.active {

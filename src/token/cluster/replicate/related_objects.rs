@@ -18,6 +18,7 @@ use cryptoki_sys::*;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
+use strongroom_model::object::family::{KeyFamily, KeyVersion};
 use strongroom_model::object::{Object, Value, certificate, version};
 use strongroom_model::{Id, x509};
 use strongroom_store::{ReadRecords, RecordKind, Store};
@@ -184,11 +185,15 @@ impl Token {
     ) -> Result<Vec<RelatedObject>> {
         let (store, login) = (self.refresh_and_get_store()?, access.login.ok_or(Error::UserNotLoggedIn)?);
         let family = version_headers(&store, owner, series)?;
-        // Older Strongroom versions do not record which key version is active. If exactly one version is not retired,
-        // treat that one as active.
-        let mut live = family.iter().filter(|header| !is_retired(header)).map(|header| header.id);
-        let only_live = live.next().filter(|_| live.next().is_none());
-        let Some(active) = active_version(&*store, series)?.or(only_live) else { return Ok(Vec::new()) };
+        let recorded = active_version(&*store, series)?.map(|id| id.0);
+        let versions = family.iter().map(|header| KeyVersion {
+            id: header.id.0,
+            number: None,
+            is_marked_retired: is_retired(header),
+        });
+        let Some(active) = KeyFamily::find_active_id(recorded, versions).map(Id) else {
+            return Ok(Vec::new());
+        };
         let Some(active) = self.load_private_key_record(&store, access, active)? else {
             return Ok(Vec::new());
         };
