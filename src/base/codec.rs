@@ -315,16 +315,42 @@ impl<T: Field> Field for Answer<T> {
 
 /// Implements [`Field`] for structs, as named fields in the order given, and defines the structs too if their fields have
 /// types. Fields that a newer peer adds are ignored, so no such field may change what a request does.
+///
+/// * `field as "name" or VALUE` gives a value to a field that older peers do not send.
+/// * `deny_unknown_fields Name { … }` refuses newer fields instead. Fields after a `;` are not sent.
+/// * `Name(_)` encodes a newtype as its content.
 #[macro_export]
 macro_rules! records {
-    ($($name:ident { $($field:ident as $wire:literal),+ $(,)? })+) => {$(
+    ($name:ident(_)) => {
+        impl $crate::codec::Field for $name {
+            fn write(&self, to: &mut $crate::codec::Writer) {
+                $crate::codec::Field::write(&self.0, to);
+            }
+            fn read(from: &mut $crate::codec::Reader<'_>) -> $crate::codec::DecodeResult<Self> {
+                $crate::codec::Field::read(from).map($name)
+            }
+        }
+    };
+    ($(deny_unknown_fields $name:ident { $($field:ident as $wire:literal),+ $(; $unsent:ident: $value:expr)* })+) => {$(
         impl $crate::codec::Field for $name {
             fn write(&self, to: &mut $crate::codec::Writer) {
                 to.fields(&[$(($wire, &self.$field)),+]);
             }
             fn read(from: &mut $crate::codec::Reader<'_>) -> $crate::codec::DecodeResult<Self> {
                 let mut fields = $crate::codec::Fields::read(from)?;
-                Ok($name { $($field: fields.take($wire)?),+ })
+                let record = $name { $($field: fields.take($wire)?),+ $(, $unsent: $value)* };
+                fields.check_fully_consumed().map(|()| record)
+            }
+        }
+    )+};
+    ($($name:ident { $($field:ident as $wire:literal $(or $default:expr)?),+ $(,)? })+) => {$(
+        impl $crate::codec::Field for $name {
+            fn write(&self, to: &mut $crate::codec::Writer) {
+                to.fields(&[$(($wire, &self.$field)),+]);
+            }
+            fn read(from: &mut $crate::codec::Reader<'_>) -> $crate::codec::DecodeResult<Self> {
+                let mut fields = $crate::codec::Fields::read(from)?;
+                Ok($name { $($field: fields.take($wire)$(.map(|sent: Option<_>| sent.unwrap_or($default)))??),+ })
             }
         }
     )+};

@@ -158,11 +158,4 @@ impl Field for Iv {
     }
 }
 
-impl Field for Id {
-    fn write(&self, to: &mut Writer) {
-        self.0.write(to);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        Ok(Id(Field::read(from)?))
-    }
-}
+strongroom_base::records! { Id(_) }

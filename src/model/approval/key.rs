@@ -285,14 +285,7 @@ impl Field for ApproverKey {
     }
 }
 
-impl Field for Fingerprint {
-    fn write(&self, to: &mut Writer) {
-        self.0.write(to);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        Field::read(from).map(Fingerprint)
-    }
-}
+strongroom_base::records! { Fingerprint(_) }
 
 strongroom_base::records! { Approver { name as "name", key as "key" } }
 

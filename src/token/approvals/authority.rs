@@ -1,7 +1,6 @@
 //! Whose signatures an act needs.
 
 use super::Registry;
-use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::Result;
 use strongroom_crypto::Hash;
 use strongroom_model::approval::{Approver, ApproverKey};
@@ -132,25 +131,8 @@ strongroom_base::records! {
     }
 }
 
-impl Field for ApproverGroup {
-    fn write(&self, to: &mut Writer) {
-        let ApproverGroup { title, needs, keys, indispensable, binding } = self;
-        to.fields(&[
-            ("title", title),
-            ("needs", needs),
-            ("keys", keys),
-            ("indispensable", indispensable),
-            ("binding", binding),
-        ]);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        Ok(ApproverGroup {
-            title: fields.take("title")?,
-            needs: fields.take("needs")?,
-            keys: fields.take("keys")?,
-            indispensable: fields.take::<Option<_>>("indispensable")?.unwrap_or_default(),
-            binding: fields.take("binding")?,
-        })
+strongroom_base::records! {
+    ApproverGroup {
+        title as "title", needs as "needs", keys as "keys", indispensable as "indispensable" or Vec::new(), binding as "binding"
     }
 }

@@ -11,7 +11,6 @@
 use crate::Token;
 use crate::records::REGISTRY_ID;
 use crate::records::marks::Mark;
-use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
@@ -106,28 +105,10 @@ impl Token {
     }
 }
 
-impl Field for Registry {
-    fn write(&self, to: &mut Writer) {
-        to.fields(&[("approvers", &self.approvers), ("quorum", &self.quorum)]);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        let registry =
-            Registry { approvers: fields.take("approvers")?, quorum: fields.take("quorum")?, generation: 0 };
-        // A field of a later release may be a rule, which must not be ignored.
-        fields.check_fully_consumed().map(|()| registry)
-    }
-}
-
-impl Field for OfficerQuorum {
-    fn write(&self, to: &mut Writer) {
-        to.fields(&[("id", &self.id), ("needs", &self.needs), ("approvers", &self.approvers)]);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        let (id, needs, approvers) = (fields.take("id")?, fields.take("needs")?, fields.take("approvers")?);
-        fields.check_fully_consumed().map(|()| OfficerQuorum { id, needs, approvers })
-    }
+// A field of a later release may be a rule, which must not be ignored.
+strongroom_base::records! {
+    deny_unknown_fields Registry { approvers as "approvers", quorum as "quorum"; generation: 0 }
+    deny_unknown_fields OfficerQuorum { id as "id", needs as "needs", approvers as "approvers" }
 }
 
 /// The position in the order of removals of a key that a release without marks has removed.
