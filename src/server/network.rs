@@ -29,16 +29,12 @@ use strongroom_token::{Client, Refusal, Token};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::LazyConfigAcceptor;
-use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
-use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
-use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::{
     Accepted, Acceptor, ClientHello, NoServerSessionStorage, ResolvesServerCert, ServerConnection,
 };
 use tokio_rustls::rustls::sign::CertifiedKey;
-use tokio_rustls::rustls::{
-    self, CertificateError, DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme,
-};
+use tokio_rustls::rustls::{self, CertificateError, ServerConfig};
 use tokio_rustls::server::{StartHandshake, TlsStream};
 
 /// How long a rejected connection stays open, so that the peer can read the reason.
@@ -298,7 +294,9 @@ impl HandshakeVerifier {
         let builder = ServerConfig::builder_with_provider(tls::provider());
         let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).map_err(io::Error::other)?;
         let protocols = self.has_alpn.then(|| ALPN_PROTOCOL.to_vec()).into_iter().collect();
-        let mut config = builder.with_client_cert_verifier(Arc::clone(&self) as _).with_cert_resolver(self);
+        let mut config = builder
+            .with_client_cert_verifier(tls::client_verifier(Arc::clone(&self) as _))
+            .with_cert_resolver(self);
         config.alpn_protocols = protocols;
         // Disable session resumption, because a resumed handshake presents no client certificate.
         (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
@@ -339,21 +337,12 @@ impl ResolvesServerCert for HandshakeVerifier {
     }
 }
 
-impl ClientCertVerifier for HandshakeVerifier {
-    fn client_auth_mandatory(&self) -> bool {
+impl tls::ClientKeyPolicy for HandshakeVerifier {
+    fn requires_certificate(&self) -> bool {
         false
     }
 
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
-    }
-
-    fn verify_client_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
-    ) -> std::result::Result<ClientCertVerified, rustls::Error> {
+    fn check_presented(&self, certificate: &CertificateDer<'_>) -> std::result::Result<(), rustls::Error> {
         let client = self.token.map_or(Ok(None), |token| token.client_by_certificate(certificate));
         let client = client.map_err(|error| rustls::Error::General(error.name().into()))?;
         // A former client is refused after it has proved its key, so that its certificate alone cannot cause an audit
@@ -365,26 +354,11 @@ impl ClientCertVerifier for HandshakeVerifier {
             None => return Err(CertificateError::UnknownIssuer.into()),
         };
         self.client.get_or_init(|| client);
-        Ok(ClientCertVerified::assertion())
+        Ok(())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        Err(CertificateError::BadSignature.into())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        let valid = tls::verify_handshake_signature(message, certificate, signature)?;
-        let Some(&Err(refusal)) = self.client.get() else { return Ok(valid) };
+    fn check_proved(&self, certificate: &CertificateDer<'_>) -> std::result::Result<(), rustls::Error> {
+        let Some(&Err(refusal)) = self.client.get() else { return Ok(()) };
         self.record_refusal(certificate, refusal);
         Err(rustls::Error::from(match refusal {
             Refusal::Expired => CertificateError::Expired,
@@ -392,10 +366,6 @@ impl ClientCertVerifier for HandshakeVerifier {
             // Older clients do not know the alert for a revocation.
             _ => CertificateError::UnknownIssuer,
         }))
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![tls::SIGNATURE_SCHEME]
     }
 }
 

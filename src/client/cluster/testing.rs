@@ -3,11 +3,9 @@
 use crate::transport::health::STATUS_REQUEST_BYTE;
 use crate::transport::identity::ClientIdentity;
 use crate::transport::tls;
-use rustls::client::danger::HandshakeSignatureValid;
-use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::pki_types::CertificateDer;
 use rustls::sign::SingleCertAndKey;
-use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, ServerConnection, SignatureScheme};
+use rustls::{ServerConfig, ServerConnection};
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -177,7 +175,9 @@ fn accept_tls(host: &Behavior) -> ServerConnection {
     let mut config = ServerConfig::builder_with_provider(tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
-        .with_client_cert_verifier(Arc::new(ClientVerifier { is_revoked: host.is_client_revoked }))
+        .with_client_cert_verifier(tls::client_verifier(Arc::new(ClientVerifier {
+            is_revoked: host.is_client_revoked,
+        })))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
     config.alpn_protocols.extend(host.availability.map(|_| ALPN_PROTOCOL.to_vec()));
     config.send_tls13_tickets = 0;
@@ -189,42 +189,8 @@ struct ClientVerifier {
     is_revoked: bool,
 }
 
-impl ClientCertVerifier for ClientVerifier {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
-    }
-
-    fn verify_client_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        match self.is_revoked {
-            true => Err(rustls::CertificateError::Revoked.into()),
-            false => Ok(ClientCertVerified::assertion()),
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::CertificateError::BadSignature.into())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        tls::verify_handshake_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![tls::SIGNATURE_SCHEME]
+impl tls::ClientKeyPolicy for ClientVerifier {
+    fn check_presented(&self, _: &CertificateDer<'_>) -> Result<(), rustls::Error> {
+        if self.is_revoked { Err(rustls::CertificateError::Revoked.into()) } else { Ok(()) }
     }
 }

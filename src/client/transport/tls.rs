@@ -4,6 +4,10 @@
 //! the public keys of the token's hosts, and the token has the certificate of each client. A CA's key would have to be
 //! on every host, and a removed host would keep it.
 
+mod client_verifier;
+
+pub use client_verifier::{ClientKeyPolicy, client_verifier};
+
 use crate::transport::identity::ClientIdentity;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring};
@@ -47,7 +51,7 @@ pub fn provider() -> Arc<CryptoProvider> {
 pub const SIGNATURE_SCHEME: SignatureScheme = SignatureScheme::ED25519;
 
 /// Verifies the peer's handshake signature with the key in its certificate.
-pub fn verify_handshake_signature(
+fn verify_handshake_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signature: &DigitallySignedStruct,

@@ -15,15 +15,11 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::Resumption;
-use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{NoClientAuth, NoServerSessionStorage};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::rustls::{
-    self, CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, ServerConfig,
-    SignatureScheme,
-};
+use tokio_rustls::rustls::{self, ClientConfig, ServerConfig};
 
 /// Long enough for one retransmitted SYN. A new attempt finds a healed network sooner than TCP's backoff would.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -59,7 +55,7 @@ pub(crate) async fn connect_anonymous(
 }
 
 pub(super) async fn accept_peer(hello: HostHello, identity: Identity) -> io::Result<ServerStream> {
-    accept(hello, HostProtocol::Peer, identity, Arc::new(AnyClientKey)).await
+    accept(hello, HostProtocol::Peer, identity, tls::client_verifier(Arc::new(AnyClientKey))).await
 }
 
 async fn accept(
@@ -135,39 +131,8 @@ pub(super) async fn within<T>(limit: Duration, step: impl Future<Output = io::Re
 #[derive(Debug)]
 struct AnyClientKey;
 
-impl ClientCertVerifier for AnyClientKey {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
-    }
-
-    fn verify_client_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        Ok(ClientCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(CertificateError::BadSignature.into())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        tls::verify_handshake_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![tls::SIGNATURE_SCHEME]
+impl tls::ClientKeyPolicy for AnyClientKey {
+    fn check_presented(&self, _: &CertificateDer<'_>) -> Result<(), rustls::Error> {
+        Ok(())
     }
 }
