@@ -1,4 +1,4 @@
-//! The error type of the whole library: each variant is one CKR code.
+//! The error type of the whole library: each variant has one CKR code.
 //!
 //! Lower-level errors are converted where they occur, with `.map_err(|e| Error::DeviceError.because(e))`. The cause is
 //! logged once, and only the code is propagated. A cause never contains a secret.
@@ -19,12 +19,19 @@ macro_rules! codes {
     ($($name:ident = $code:ident: $cause:literal, $remedy:literal;)*) => {
         /// Why a call failed, as its PKCS#11 return value (PKCS#11 3.2 §5.1).
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Error { $(#[doc = concat!("`", stringify!($code), "`")] $name,)* }
+        pub enum Error {
+            $(#[doc = concat!("`", stringify!($code), "`")] $name,)*
+            /// The key is not open at this host, but may be at another. Programs see `KeyFunctionNotPermitted`.
+            KeyClosed,
+        }
 
         impl Error {
             /// The CK_RV that is returned to C callers.
             pub const fn code(self) -> CK_RV {
-                match self { $(Error::$name => $code,)* }
+                match self {
+                    $(Error::$name => $code,)*
+                    Error::KeyClosed => Error::KeyFunctionNotPermitted.code(),
+                }
             }
 
             /// Converts a PKCS#11 return value to an error. A value that this library never returns becomes
@@ -50,17 +57,26 @@ macro_rules! codes {
 
             /// A sentence that explains what the code means.
             pub const fn cause(self) -> &'static str {
-                match self { $(Error::$name => $cause,)* }
+                match self {
+                    $(Error::$name => $cause,)*
+                    Error::KeyClosed => Error::KeyFunctionNotPermitted.cause(),
+                }
             }
 
             /// A sentence that says what to do about the error.
             pub const fn remedy(self) -> &'static str {
-                match self { $(Error::$name => $remedy,)* }
+                match self {
+                    $(Error::$name => $remedy,)*
+                    Error::KeyClosed => Error::KeyFunctionNotPermitted.remedy(),
+                }
             }
 
             /// The code's name in the standard, such as `CKR_PIN_INCORRECT`.
             pub const fn name(self) -> &'static str {
-                match self { $(Error::$name => stringify!($code),)* }
+                match self {
+                    $(Error::$name => stringify!($code),)*
+                    Error::KeyClosed => Error::KeyFunctionNotPermitted.name(),
+                }
             }
         }
     };
@@ -373,8 +389,14 @@ impl Error {
     /// Logs the cause, once, and returns the error. `cause` must not contain a secret.
     #[must_use]
     pub fn because(self, cause: impl Display) -> Self {
+        self.log_cause(cause);
+        self
+    }
+
+    /// Logs the cause of an error that reaches the caller in another way.
+    pub fn log_cause(self, cause: impl Display) {
         if QUIET.get() {
-            return self;
+            return;
         }
         if !IS_LOG_BYPASSED.get() {
             log::warn!("{}: {cause}", self.name());
@@ -384,7 +406,6 @@ impl Error {
                 reasons.push((self, printable(&cause.to_string())));
             }
         });
-        self
     }
 }
 

@@ -49,6 +49,9 @@ fn catch_to_rv(name: &str, f: impl FnOnce() -> Result<()>) -> CK_RV {
         Ok(Ok(())) => CKR_OK,
         Ok(Err(error)) => {
             log::debug!("{name}: {}", error.name());
+            if matches!(error, Error::KeyClosed) && remote::is_serving_client() {
+                return remote::ServedCall::KEY_CLOSED;
+            }
             drop_in::choose_code(name, error)
         }
         Err(panic) => {

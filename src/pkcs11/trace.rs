@@ -152,6 +152,7 @@ pub(crate) fn traced(
     let micros = start.elapsed().as_micros();
     let notes = TRACE_ANNOTATIONS.with(|notes| notes.borrow_mut().take()).unwrap_or_default();
     catch_to_rv("call trace", || {
+        let code = crate::remote::ServedCall::of(code).code;
         tracer::write(&format_line(name, arguments, &notes, code, &reasons, micros));
         Ok(())
     });

@@ -140,7 +140,7 @@ impl<'a> Response<'a> {
         for (error, reason) in
             reasons.filter(|(error, reason)| !is_closed_key_reason(*is_key_closed, *error, reason))
         {
-            let _ = error.because(&reason[..reason.floor_char_boundary(MAX_REASON_LENGTH)]);
+            error.log_cause(&reason[..reason.floor_char_boundary(MAX_REASON_LENGTH)]);
         }
     }
 }

@@ -157,7 +157,6 @@ impl ServedConnection<'_> {
     /// the connection is closed.
     fn build_response(&mut self, message: Result<&[u8]>, chunks: ChunkWriter<'_>) -> io::Result<Vec<u8>> {
         let (reply, reasons) = with_reasons(|| self.handle_request(message, chunks));
-        let is_key_closed = strongroom_token::take_closed_key_refusal();
         let (mut response, notice) = (Writer::with_prefix(frame::begin()), self.notice.take());
         let notice = notice.map(|notice| notice.encode());
         let mut write = |fields: &[(&str, &dyn Field)]| match &notice {
@@ -171,9 +170,9 @@ impl ServedConnection<'_> {
                     || matches!(self.session.as_ref().map(LocalSession::current_login), Some(Ok(Some(_))));
                 let reasons =
                     if is_caused_by_caller_input(error) && logged_in() { reasons } else { Vec::new() };
-                match is_key_closed && error == Error::KeyFunctionNotPermitted {
-                    true => write(&[("error", &error), ("reasons", &reasons), ("closed", &true)]),
-                    false => write(&[("error", &error), ("reasons", &reasons)]),
+                match error {
+                    Error::KeyClosed => write(&[("error", &error), ("reasons", &reasons), ("closed", &true)]),
+                    _ => write(&[("error", &error), ("reasons", &reasons)]),
                 }
             }
             Ok(RequestOutcome::Declined) => write(&[("declined", &true)]),

@@ -4,19 +4,19 @@
 use super::callers::Caller;
 use super::clients::AdmittedClient;
 use super::reasons;
-use cryptoki_sys::{CK_RV, CKR_KEY_FUNCTION_NOT_PERMITTED, CKR_OK};
+use cryptoki_sys::{CK_RV, CKR_OK};
 use std::path::PathBuf;
 use strongroom_base::error::{Error, Result, with_reasons, without_error_logging};
 use strongroom_crypto::guarded::heap;
 use strongroom_pkcs11::enabled_mechanisms;
-use strongroom_pkcs11::remote::reply;
+use strongroom_pkcs11::remote::{ServedCall, reply};
 use strongroom_protocol::function::Function;
 use strongroom_protocol::native::{MessageWriter, Request};
 use strongroom_protocol::prefetch::{MAX_BATCH_LENGTH, encode_mechanisms};
 use strongroom_protocol::response::{self, Trailer};
 use strongroom_session::Library;
 use strongroom_session::application::Application;
-use strongroom_token::{SealedObject, Token, boot_id, idempotency, take_closed_key_refusal};
+use strongroom_token::{SealedObject, Token, boot_id, idempotency};
 
 pub(crate) struct RequestExecutor<'a> {
     application: &'a Application<'static>,
@@ -64,17 +64,21 @@ impl<'a> RequestExecutor<'a> {
         let Some(function) = Function::from_name(request.name) else {
             return Ok(response.write_error(Error::FunctionNotSupported));
         };
-        let (executed, reasons) = with_reasons(|| match function {
+        let ((served, created), reasons) = with_reasons(|| match function {
             KeepLogin | RestoreLogin | RestoreObject | CatchUp => (
-                Ok(self.execute_protocol_request(function, request, pin_just_verified, response)),
+                Ok(ServedCall::of(self.execute_protocol_request(
+                    function,
+                    request,
+                    pin_just_verified,
+                    response,
+                ))),
                 Vec::new(),
             ),
             _ => idempotency::with_idempotency_key(request, || {
                 self.application.run(|| reply(function, request, response))
             }),
         });
-        let has_refused_closed_key = take_closed_key_refusal();
-        let (code, created) = (executed.0?, executed.1);
+        let ServedCall { code, is_key_closed } = served?;
         self.pin_just_verified =
             code == CKR_OK && matches!(function, C_Login | C_LoginUser | C_SetPIN | C_InitPIN);
         if request.wants_trailer {
@@ -102,7 +106,6 @@ impl<'a> RequestExecutor<'a> {
                 reasons::filter_reasons_for_caller(self.client.caller(), &reasons)
             };
             let prefetch = Prefetch::gather(library, function, request);
-            let is_key_closed = has_refused_closed_key && code == CKR_KEY_FUNCTION_NOT_PERMITTED;
             Trailer { status, objects: objects.collect(), reasons, is_key_closed, ..prefetch.to_trailer() }
                 .write(response);
         }

@@ -50,7 +50,7 @@ pub use objects::closed::KeyMargin;
 use objects::handles::HandleTable;
 pub use objects::key_use::{KeyUse, UsableKey};
 use objects::openings::Openings;
-pub use objects::openings::{Guardable, OpeningClient, OpeningGuard, OpeningTerms, take_closed_key_refusal};
+pub use objects::openings::{Guardable, OpeningClient, OpeningGuard, OpeningTerms};
 pub use objects::restrictions::{describe_unreadable_restrictions, is_restrictions_record};
 pub use objects::sealed::SealedObject;
 #[cfg(feature = "fuzzing")]

@@ -208,7 +208,9 @@ fn to_hresult(error: Error) -> HRESULT {
     match error {
         Error::PinIncorrect | Error::PinLenRange => NTE_INCORRECT_PASSWORD,
         Error::UserNotLoggedIn => NTE_SILENT_CONTEXT,
-        Error::PinLocked | Error::ActionProhibited | Error::KeyFunctionNotPermitted => NTE_PERM,
+        Error::PinLocked | Error::ActionProhibited | Error::KeyFunctionNotPermitted | Error::KeyClosed => {
+            NTE_PERM
+        }
         Error::KeyHandleInvalid | Error::ObjectHandleInvalid => NTE_BAD_KEYSET,
         Error::SignatureInvalid | Error::SignatureLenRange => NTE_BAD_SIGNATURE,
         Error::EncryptedDataInvalid | Error::EncryptedDataLenRange => NTE_DECRYPTION_FAILURE,

@@ -178,7 +178,7 @@ impl<'a> RequestedKey<'a> {
                 .because(
                     "authentication failed: the ciphertext, tag, IV, metadata or additional data is wrong",
                 ),
-            Error::KeyFunctionNotPermitted => {
+            Error::KeyFunctionNotPermitted | Error::KeyClosed => {
                 let values = self.attributes(key, &key_state::STATE_ATTRIBUTES).unwrap_or_default();
                 match key_state::compute_key_state(&values, key_state::date_days_from_now(0)) {
                     KeyState::Suspended => XksErrorKind::InvalidState.because("the key is suspended"),

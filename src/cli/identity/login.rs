@@ -160,7 +160,7 @@ pub(crate) fn log_in(
             }
             if session.connection().is_some() {
                 // A service gives no reasons before a login. Log the usual one, which also names the error in JSON.
-                let _ = error.because(format_args!("user {name}"));
+                error.log_cause(format_args!("user {name}"));
             }
             let is_named = identity.explicit_user_name().is_some();
             build_wrong_password_error(&session, &name, role, is_named, source).unwrap_or_else(Failure::from)

@@ -57,7 +57,7 @@ pub(crate) struct OaepHashes {
 pub(crate) fn build_not_allowed_error(error: Error, key: &str, other: &str, operation: &str) -> Failure {
     let code = error.name();
     match error {
-        Error::KeyFunctionNotPermitted => failure!(
+        Error::KeyFunctionNotPermitted | Error::KeyClosed => failure!(
             "{key} may not {operation}: its {operation} attribute is false, it also allows data operations such \
              as encrypt, or it is not currently usable. ({code})"
         )

@@ -83,7 +83,7 @@ impl Rotate {
         if matches!(outcome, RotationOutcome::KeyIsRetired) && !self.finish && session.connection().is_some()
         {
             // A service sends the token's reason only with an error, and this refusal arrives as an outcome.
-            let _ = Error::ActionProhibited.because("a newer version has replaced this one");
+            Error::ActionProhibited.log_cause("a newer version has replaced this one");
         }
         let (reason, advice) = match outcome {
             RotationOutcome::Rotated(report) => {

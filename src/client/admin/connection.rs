@@ -104,11 +104,6 @@ impl Connection {
         self.0.borrow().is_closed
     }
 
-    /// Whether the latest `KeyFunctionNotPermitted` meant only that the key is not open at this host.
-    pub fn was_key_closed(&self) -> bool {
-        self.0.borrow().was_key_closed
-    }
-
     /// Whether a login has succeeded. Each connection has its own login state, so until then nobody is logged in.
     pub(super) fn has_login(&self) -> bool {
         self.0.borrow().has_login()

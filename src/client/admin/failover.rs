@@ -60,7 +60,6 @@ pub(super) struct FailoverSession {
     /// The requests whose responses have not been read.
     unanswered: VecDeque<CallRequest>,
     login: SavedLogin,
-    pub(super) was_key_closed: bool,
     /// Whether the current task has started an operation or made a change.
     has_host_state: bool,
     /// After an error the link is not used again, because a late response would be mistaken for the response to a later
@@ -91,7 +90,6 @@ impl FailoverSession {
             accepted: Some(ACCEPTED_WHEN_OPENING),
             unanswered: VecDeque::new(),
             login: SavedLogin::None,
-            was_key_closed: false,
             has_host_state: false,
             is_closed: false,
         };
@@ -151,6 +149,16 @@ impl FailoverSession {
                 Ok(LinkReply::Executed(result)) => result.map(Some),
                 Ok(LinkReply::NotUnderstood(DecodeError::Unknown(name))) if name == request.name => Ok(None),
                 Ok(LinkReply::NotUnderstood(fault)) => Err(self.host.link.build_protocol_error(&fault)),
+                // The key may be open at another host.
+                Ok(LinkReply::KeyClosed(reason)) => {
+                    closed_at.insert(self.host.index);
+                    self.selector.discover();
+                    if closed_at.len() < MAX_RESENDS && self.move_away(closed_at, Availability::Stale)? {
+                        self.resend()?;
+                        continue;
+                    }
+                    Err(Error::KeyClosed.because(reason))
+                }
                 Ok(LinkReply::Declined) => {
                     self.recover_from_decline()?;
                     continue;
@@ -168,19 +176,6 @@ impl FailoverSession {
                     self.resend()?;
                     continue;
                 }
-            }
-            if matches!(result, Err(Error::KeyFunctionNotPermitted)) {
-                self.was_key_closed = self.host.link.closed_key_reason.is_some();
-            }
-            // The key may be open at another host.
-            if let Some(reason) = self.host.link.closed_key_reason.take() {
-                closed_at.insert(self.host.index);
-                self.selector.discover();
-                if closed_at.len() < MAX_RESENDS && self.move_away(closed_at, Availability::Stale)? {
-                    self.resend()?;
-                    continue;
-                }
-                let _ = Error::KeyFunctionNotPermitted.because(reason);
             }
             self.unanswered.pop_front();
             self.record_effect(request, &result);

@@ -24,13 +24,13 @@ pub(crate) struct Link {
     pub(super) notice: Option<HostNotice>,
     /// How long one read or write may take, even if the host passes its health checks.
     pub(super) time_limit: Option<Duration>,
-    /// The reason for the latest error, if it is that a key is not open at this host. It has not been logged.
-    pub(super) closed_key_reason: Option<String>,
 }
 
 /// A host's response to one request.
 pub(crate) enum LinkReply<T> {
     Executed(Result<T>),
+    /// A key is not open at this host. The reason has not been logged.
+    KeyClosed(String),
     /// The host did not execute the request, because its state is worse than the client has accepted.
     Declined,
     /// The host does not know a name in the request, or the response cannot be decoded.
@@ -74,15 +74,7 @@ impl Link {
         dial::finish_handshake(&mut stream, &address)?;
         let time_limit = address.host().map(|_| connection_timeouts(&address).handshake);
         let incoming = ReceiveBuffer::new(check_allocation);
-        Ok(Link {
-            address,
-            stream,
-            incoming,
-            check_allocation,
-            notice: None,
-            time_limit,
-            closed_key_reason: None,
-        })
+        Ok(Link { address, stream, incoming, check_allocation, notice: None, time_limit })
     }
 
     /// The host's state according to its latest notice.
@@ -126,7 +118,7 @@ impl Link {
                         return Ok(LinkReply::Declined);
                     }
                 }
-                decode_result(&mut response, take, &mut self.closed_key_reason).map(LinkReply::Executed)
+                decode_result(&mut response, take)
             }),
             Err(error) => Ok(LinkReply::Executed(Err(error))),
         };
@@ -157,6 +149,7 @@ impl Link {
     pub(super) fn result_of<T>(&self, reply: io::Result<LinkReply<T>>) -> Result<T> {
         match reply {
             Ok(LinkReply::Executed(result)) => result,
+            Ok(LinkReply::KeyClosed(reason)) => Err(Error::KeyClosed.because(reason)),
             Ok(LinkReply::Declined) => Err(Error::TokenNotPresent),
             Ok(LinkReply::NotUnderstood(fault)) => Err(self.build_protocol_error(&fault)),
             Err(error) => Err(self.build_lost_error(&error)),
@@ -187,22 +180,23 @@ impl Link {
 fn decode_result<T>(
     response: &mut Fields<'_>,
     take: impl Fn(&mut Fields<'_>) -> DecodeResult<T>,
-    closed_key_reason: &mut Option<String>,
-) -> DecodeResult<Result<T>> {
+) -> DecodeResult<LinkReply<T>> {
     if let Some(name) = response.take::<Option<String>>("unknown")? {
         return Err(DecodeError::Unknown(name));
     }
     if let Some(error) = response.take::<Option<Error>>("error")? {
         let reasons: Option<Reasons> = response.take("reasons")?;
         let is_flagged = response.take::<Option<bool>>("closed")? == Some(true);
+        let mut reply = LinkReply::Executed(Err(error));
+        let may_be_closed = error == Error::KeyFunctionNotPermitted;
         for (error, reason) in reasons.unwrap_or_default() {
-            if is_closed_key_reason(is_flagged, error, &reason) {
-                *closed_key_reason = Some(reason);
+            if may_be_closed && is_closed_key_reason(is_flagged, error, &reason) {
+                reply = LinkReply::KeyClosed(reason);
             } else {
-                let _ = error.because(reason);
+                error.log_cause(reason);
             }
         }
-        return Ok(Err(error));
+        return Ok(reply);
     }
-    take(response).map(Ok)
+    Ok(LinkReply::Executed(Ok(take(response)?)))
 }

@@ -129,7 +129,7 @@ impl RoundTrip {
         self.signature_length = response.trailer.as_ref().and_then(|trailer| trailer.signature_length);
         self.uses_zero_iv = call.has_zero_iv && self.code == CKR_OK && response.output().next().is_none();
         if self.code == CKR_HOST_MEMORY && !self.has_trailer {
-            let _ = Error::HostMemory.because(format_args!(
+            Error::HostMemory.log_cause(format_args!(
                 "the service cannot accept a request of {} bytes; if that exceeds its request_mib, pass the data in \
                  smaller parts",
                 request.len()
@@ -209,7 +209,7 @@ impl Slot {
             {
                 return Err(CallError::ClosedKey { other_host });
             }
-            let _ = Error::KeyFunctionNotPermitted.because(reason);
+            Error::KeyFunctionNotPermitted.log_cause(reason);
         }
         let uses_zero_iv = exchange.uses_zero_iv;
         self.update_state_from_round_trip(call, route.host, exchange, own, result.write_token);

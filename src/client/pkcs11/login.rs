@@ -392,7 +392,7 @@ impl Slot {
             }
             _ if state.login.as_ref().is_some_and(|now| now.number == login.number) => {
                 state.end_login(true);
-                let _ = Error::UserNotLoggedIn.because(LOGIN_LOST_MESSAGE);
+                Error::UserNotLoggedIn.log_cause(LOGIN_LOST_MESSAGE);
             }
             _ => {}
         }

@@ -8,7 +8,7 @@ use crate::crypto::input::InputSource;
 use crate::crypto::task::{self, OperationError, append_to_buffer};
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
-use strongroom_client::admin::{Connection, OperationInput, PipelinedOperation, Session};
+use strongroom_client::admin::{OperationInput, PipelinedOperation, Session};
 use strongroom_model::Purpose;
 use strongroom_model::token::Handle;
 
@@ -78,7 +78,7 @@ impl<'a> Worker<'a> {
         let started = Instant::now();
         let runs = jobs.chunk_by_mut(|(_, one), (_, other)| one.is_listed_digest == other.is_listed_digest);
         let outputs: Vec<_> = runs.flat_map(|run| self.run_jobs(run)).collect();
-        let mut is_only_closed = self.session.connection().is_some_and(Connection::was_key_closed);
+        let mut is_only_closed = self.session.connection().is_some();
         self.adapt_chunk_length(jobs.len(), started.elapsed());
         let (mut finished, mut unfinished, mut host_error, mut refusal) =
             (Vec::new(), Vec::new(), None, None);
@@ -95,7 +95,7 @@ impl<'a> Worker<'a> {
                         ErrorScope::Host => host_error = host_error.or(Some(error)),
                         ErrorScope::Batch => {
                             refusal = refusal.or(Some(error));
-                            is_only_closed &= error == Error::KeyFunctionNotPermitted;
+                            is_only_closed &= error == Error::KeyClosed;
                         }
                     }
                     unfinished.push((position, job));
@@ -106,7 +106,7 @@ impl<'a> Worker<'a> {
         if let Some(refusal) = stop_cause.take_if(|_| is_only_closed) {
             // The key may be open at another host.
             self.batch.queue.record_closed_key(refusal);
-            host_error = Some(Error::KeyFunctionNotPermitted);
+            host_error = Some(Error::KeyClosed);
         }
         self.batch.queue.give_back(finished, unfinished, stop_cause);
         host_error.map_or(Ok(true), |error| Err(fail_in_session(self.session, error)))

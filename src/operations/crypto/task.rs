@@ -12,8 +12,7 @@ use cryptoki_sys::*;
 use std::rc::Rc;
 use strongroom_base::error::Error;
 use strongroom_base::hint::hint;
-use strongroom_base::notices::{has_logged, queue_notice, take_reasons};
-use strongroom_base::released_words::Cause;
+use strongroom_base::notices::{queue_notice, take_reasons};
 use strongroom_client::admin::{OperationInput, PipelinedOperation, Session};
 use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
@@ -56,7 +55,7 @@ pub(crate) type ChunkCallback<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failu
 
 /// Builds the failure for an operation that could not start, with advice if the key's state is the cause.
 pub fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
-    if error != Error::KeyFunctionNotPermitted {
+    if !matches!(error, Error::KeyFunctionNotPermitted | Error::KeyClosed) {
         return error.into();
     }
     let values = session.attributes(key, state::STATE_ATTRIBUTES).unwrap_or_default();
@@ -75,10 +74,7 @@ pub fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
                 `key set-validity`."
             ),
         ),
-        _ if has_logged(|reason| {
-            reason.split_once(": ").is_some_and(|(_, cause)| Cause::ClosedKey.is_stated_by(cause))
-        }) =>
-        {
+        _ if error == Error::KeyClosed => {
             ("is closed", hint!("have its approvers open it: see `strongroom key open --help`."))
         }
         _ => ("may not be used for this operation", error.remedy().into()),

@@ -3,7 +3,7 @@
 
 use super::{MemoryAccess, by_name};
 use crate::calls_are_intercepted;
-use cryptoki_sys::{CK_RV, CKR_FUNCTION_NOT_SUPPORTED};
+use cryptoki_sys::{CK_RV, CKR_FUNCTION_NOT_SUPPORTED, CKR_VENDOR_DEFINED};
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use strongroom_base::error::{Error, Result};
@@ -103,9 +103,28 @@ pub(crate) fn is_serving_client() -> bool {
     calls_are_intercepted() && CLIENT_MEMORY.with_borrow(|space| space.is_some())
 }
 
+/// How a client's call has ended.
+pub struct ServedCall {
+    pub code: CK_RV,
+    /// Whether the client should try its other hosts, at which the key may be open.
+    pub is_key_closed: bool,
+}
+
+impl ServedCall {
+    /// How a C function returns [`Error::KeyClosed`] to [`reply`]. No program sees this code.
+    pub(crate) const KEY_CLOSED: CK_RV = CKR_VENDOR_DEFINED + 1;
+
+    pub fn of(code: CK_RV) -> ServedCall {
+        match code {
+            ServedCall::KEY_CLOSED => ServedCall { code: Error::KeyClosed.code(), is_key_closed: true },
+            _ => ServedCall { code, is_key_closed: false },
+        }
+    }
+}
+
 /// Executes a client's call on copies of its memory, writes the response, and returns the call's return value. Returns
 /// `HostMemory`, without running the function, if there is no memory for the copies or the response.
-pub fn reply(function: Function, request: &Request<'_>, reply: &mut MessageWriter) -> Result<CK_RV> {
+pub fn reply(function: Function, request: &Request<'_>, reply: &mut MessageWriter) -> Result<ServedCall> {
     let space = ClientMemory::new(&request.memory)?;
     let results = request.memory.iter().filter(|one| one.content.is_none());
     reply.reserve(results.map(|one| one.length).sum(), heap::check_allocation)?;
@@ -113,14 +132,14 @@ pub fn reply(function: Function, request: &Request<'_>, reply: &mut MessageWrite
     // SAFETY: this thread's `CLIENT_MEMORY` was set above, so pointer arguments resolve to its copies.
     let code = unsafe { by_name::call(function, &request.words) };
     let space = CLIENT_MEMORY.with_borrow_mut(|space| space.take()).unwrap_or_default();
-    let code: CK_RV = code.unwrap_or(CKR_FUNCTION_NOT_SUPPORTED);
-    reply.word(code as u64);
+    let served = ServedCall::of(code.unwrap_or(CKR_FUNCTION_NOT_SUPPORTED));
+    reply.word(served.code);
     reply.count(space.written.len());
     for (address, start, length) in &space.written {
         reply.word(*address);
         reply.bytes(&space.bytes[*start..start + length]);
     }
-    Ok(code)
+    Ok(served)
 }
 
 #[cfg(test)]

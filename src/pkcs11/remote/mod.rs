@@ -25,7 +25,7 @@ mod response_validation;
 pub(crate) use client::{after_fork, before_fork, forward_if_remote, record_fork, slot_presence_flags};
 pub use client::{finalize, initialize, slots};
 pub(crate) use client_memory::is_serving_client;
-pub use client_memory::reply;
+pub use client_memory::{ServedCall, reply};
 pub(crate) use memory_recording::is_recording;
 
 use crate::calls_are_intercepted;

@@ -16,7 +16,7 @@ mod shares;
 
 pub use guard::{Guardable, OpeningGuard};
 pub(crate) use opening::Opening;
-pub use opening::{OpeningClient, OpeningTerms, take_closed_key_refusal};
+pub use opening::{OpeningClient, OpeningTerms};
 
 use crate::approvals::PendingRequest;
 use crate::audit::{Event, PendingAuditEntry};

@@ -80,7 +80,9 @@ impl WrappedKeyImport<'_> {
             absent,
         );
         key.map_err(|error| match error {
-            Error::KeyFunctionNotPermitted => build_not_allowed_error(error, self.name, "", "unwrap"),
+            Error::KeyFunctionNotPermitted | Error::KeyClosed => {
+                build_not_allowed_error(error, self.name, "", "unwrap")
+            }
             other => build_unwrap_error(other),
         })
     }

@@ -113,6 +113,7 @@ impl FailoverSession {
                 },
                 LinkReply::Executed(Ok(Part::Report(report))) => Ok(report),
                 LinkReply::Executed(Err(error)) => Err(error.into()),
+                LinkReply::KeyClosed(reason) => Err(Error::KeyClosed.because(reason).into()),
                 LinkReply::Declined => return Ok(None),
                 LinkReply::NotUnderstood(DecodeError::Unknown(name)) => Err(Interruption::Unsupported(name)),
                 LinkReply::NotUnderstood(_) => Err(self.abandon("the host's response cannot be decoded")),
@@ -157,7 +158,7 @@ impl FailoverSession {
                 Some(requests::decode(&outcome, MAX_OUTCOME_ITEMS).unwrap_or(Outcome::Unknown))
             }
             LinkReply::NotUnderstood(_) => Some(Outcome::Unknown),
-            LinkReply::Executed(Err(_)) | LinkReply::Declined => None,
+            LinkReply::Executed(Err(_)) | LinkReply::KeyClosed(_) | LinkReply::Declined => None,
         }
     }
 }

@@ -3,7 +3,6 @@
 use super::grounds::OpeningGrounds;
 use crate::objects::restrictions;
 use cryptoki_sys::CKA_SIGN;
-use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
@@ -166,20 +165,9 @@ impl Drop for RunningUse {
     }
 }
 
-thread_local! {
-    static HAS_REFUSED_CLOSED_KEY: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Returns whether this thread has refused a key that is not open, since it last asked. A service tells its client, which
-/// then tries its other hosts.
-pub fn take_closed_key_refusal() -> bool {
-    HAS_REFUSED_CLOSED_KEY.take()
-}
-
 /// Builds the error for a key that the caller cannot use at this host.
 pub(super) fn build_closed_error(key: &Key) -> Error {
-    HAS_REFUSED_CLOSED_KEY.set(true);
-    Error::KeyFunctionNotPermitted.because(format_args!(
+    Error::KeyClosed.because(format_args!(
         "{} for this program: ask its approvers to open it, with `strongroom key open {}`",
         Cause::ClosedKey.words(),
         key.id()
