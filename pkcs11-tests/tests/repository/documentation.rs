@@ -52,6 +52,7 @@ fn markdown_links_resolve() {
     for (page, text) in read_project_files(".md") {
         let directory = page.parent().expect("the parent directory");
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+            let link = link.split_once(" \"").map_or(link, |(target, _title)| target);
             if link.contains("://") || link.contains(char::is_whitespace) {
                 continue;
             }
@@ -65,6 +66,43 @@ fn markdown_links_resolve() {
         }
     }
     assert!(links > 100, "only {links} links found: the scan is broken");
+}
+
+/// Such a link has the time as its text, and words of the table's row as its title.
+#[test]
+fn links_to_the_time_limits_state_the_time_of_their_row() {
+    let table =
+        fs::read_to_string(repository_root().join("docs/reference/time-limits.md")).expect("the page");
+    let link =
+        regex::Regex::new(r#"\[([^\]]*)\]\([a-z./]*time-limits\.md\s*"?([^")]*)"?\)"#).expect("a pattern");
+    let mut links = 0;
+    for (page, text) in read_project_files(".md").iter().filter(|(page, _)| !page.ends_with("docs/README.md"))
+    {
+        for (whole, [time, title]) in link.captures_iter(text).map(|found| found.extract()) {
+            let rows: Vec<_> =
+                table.lines().filter(|row| row.starts_with('|') && row.contains(title)).collect();
+            assert_eq!(rows.len(), 1, "{}: the title of {whole} must name one row", page.display());
+            let is_in = |cell: &str| cell.replace(';', " ").contains(&format!(" {time} "));
+            assert!(
+                rows[0].split('|').skip(3).any(is_in),
+                "{}: {whole} differs from {}",
+                page.display(),
+                rows[0]
+            );
+            links += 1;
+        }
+    }
+    assert!(links > 20, "only {links} links found: the scan is broken");
+}
+
+#[test]
+fn the_manual_stays_short() {
+    const MAX_WORDS: usize = 113_000;
+    let parts = ["README.md", "docs", "examples"].map(|part| repository_root().join(part));
+    let mut pages = read_project_files(".md");
+    pages.retain(|(page, _)| parts.iter().any(|part| page.starts_with(part)));
+    let words: usize = pages.iter().map(|(_, text)| text.split_whitespace().count()).sum();
+    assert!((1..MAX_WORDS).contains(&words), "the manual has {words} words");
 }
 
 #[test]
