@@ -207,6 +207,11 @@ fn is_test_file(path: &Path) -> bool {
     path.iter().any(|part| part == "tests" || part == "tests.rs")
 }
 
+/// Returns the bodies of a file's `impl Token` blocks.
+fn token_blocks(text: &str) -> impl Iterator<Item = &str> {
+    without_tests(text).split("\nimpl Token {").skip(1).filter_map(|rest| rest.split("\n}").next())
+}
+
 /// A method needs no import, so the test above does not see these calls.
 #[test]
 fn methods_of_the_token_call_only_lower_layers() {
@@ -218,9 +223,7 @@ fn methods_of_the_token_call_only_lower_layers() {
         let Some(layer) = TOKEN_LAYERS.split('>').position(|row| row.split_whitespace().any(is_in)) else {
             continue;
         };
-        let own =
-            without_tests(text).split("\nimpl Token {").skip(1).filter_map(|rest| rest.split("\n}").next());
-        blocks.extend(own.map(|block| (path, layer, block)));
+        blocks.extend(token_blocks(text).map(|block| (path, layer, block)));
     }
     let layer_of: BTreeMap<&str, usize> = blocks
         .iter()
@@ -238,6 +241,36 @@ fn methods_of_the_token_call_only_lower_layers() {
             );
         }
     }
+}
+
+/// Each method can reach every field.
+#[test]
+fn the_token_gets_no_more_methods() {
+    const MAX_METHODS: usize = 484;
+    let method = regex::Regex::new(r"(?m)^    (pub.* )?(const )?fn ").expect("a pattern");
+    let mut count = 0;
+    for (_, text) in
+        read_source_files().iter().filter(|(path, _)| path.starts_with("token") && !is_test_file(path))
+    {
+        count += token_blocks(text).map(|block| method.find_iter(block).count()).sum::<usize>();
+    }
+    assert!(count > 300, "only {count} methods found: the scan is broken");
+    assert!(count <= MAX_METHODS, "Token has {count} methods: write a function that takes a transaction");
+}
+
+#[test]
+fn the_architecture_page_lists_all_thread_local_state() {
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../ARCHITECTURE.md"))
+        .expect("the page");
+    let section =
+        page.split("\n## ").find(|section| section.starts_with("Thread-local state")).expect("the section");
+    let mut listed: Vec<_> =
+        section.split('`').filter(|word| word.ends_with(".rs")).map(PathBuf::from).collect();
+    let mut sources = read_source_files();
+    sources.retain(|(path, text)| !is_test_file(path) && text.contains("thread_local!"));
+    listed.sort();
+    sources.sort();
+    assert_eq!(listed, Vec::from_iter(sources.into_iter().map(|(path, _)| path)));
 }
 
 #[test]
