@@ -141,7 +141,7 @@ impl Application<'_> {
 
     /// Marks this client as privileged, meaning that it also has direct write access to the token files.
     pub fn mark_privileged(&self) {
-        self.library.slots.read().iter().for_each(|slot| slot.token.mark_client_privileged());
+        self.library.slots.read().iter().for_each(|slot| slot.token.set_client_privileged(true));
     }
 
     /// Initialises the application, as C_Initialize does.
@@ -154,7 +154,7 @@ impl Application<'_> {
     }
 
     /// Finalises the application, as C_Finalize does: closes its sessions, and wipes the session and login state from
-    /// memory.
+    /// memory. Its restrictions stay, because the same client may initialise it again.
     pub fn finalize(&self) -> Result<()> {
         if !self.library.is_open() {
             return Err(Error::CryptokiNotInitialized);
@@ -166,7 +166,7 @@ impl Application<'_> {
     fn reset_library(&self) {
         self.library.set_open(false);
         self.library.sessions.clear();
-        self.library.slots.read().iter().for_each(|slot| slot.reset_for_next_application());
+        self.library.slots.read().iter().for_each(|slot| slot.finalize_application());
     }
 }
 
@@ -179,6 +179,12 @@ impl Drop for Application<'_> {
             let mut slots = self.library.slots.write();
             slots.append(&mut self.hidden);
             slots.sort_by_key(|slot| slot.id);
+        }
+        for LocalSlot { token, .. } in self.library.slots.read().iter() {
+            token.set_allowed_users(&[]);
+            token.set_enrolled_client(None);
+            token.set_served_account(None);
+            token.set_client_privileged(false);
         }
         self.host.free.lock().push(self.library);
     }

@@ -323,7 +323,8 @@ impl Library {
     /// Implements C_WaitForSlotEvent. No slot event ever occurs, so a non-blocking call returns `NoEvent`. A blocking
     /// call waits for C_Finalize without blocking other calls, and then returns `CryptokiNotInitialized`.
     pub fn wait_for_slot_event(&self, block: bool) -> Result<u64> {
-        if !block {
+        // Nothing would wake a service's thread after its client has gone.
+        if !block || CURRENT_APPLICATION.get().is_some() {
             return Err(Error::NoEvent);
         }
         let Ok(mut guard) = self.waiting.lock() else { return Err(Error::GeneralError) };

@@ -99,9 +99,8 @@ impl LocalSlot {
         }
     }
 
-    /// Logs out and wipes one service client's state, so that this slot can be reused for the next client. The token
-    /// file stays open for other clients.
-    pub(crate) fn reset_for_next_application(&self) {
+    /// Logs out and wipes one service client's state. The token file stays open for other clients.
+    pub(crate) fn finalize_application(&self) {
         self.log_out();
         *self.counts.write() = SessionCounts::default();
         self.token.reset_application_state();

@@ -252,16 +252,11 @@ impl Token {
         })
     }
 
-    /// Clears the handles, session objects and login allowlist, so that the service can reuse this `Token` for another
-    /// client. The token file stays open.
+    /// Clears the handles and session objects. The client stays who it is, and the token file stays open.
     pub fn reset_application_state(&self) {
         self.flush_login_counts();
         self.end_own_openings();
-        self.set_allowed_users(&[]);
-        self.set_enrolled_client(None);
-        self.set_served_account(None);
         self.approval_state.reset();
-        self.unprivileged_client.store(true, Ordering::Relaxed);
         let mut index = self.lock_handles_for_change();
         *index = HandleTable::with_stable_handles(index.last_sequential_handle());
     }

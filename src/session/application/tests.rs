@@ -17,8 +17,8 @@ const USER_PIN: &[u8] = b"pw-user";
 /// Creates an `ApplicationHost` in a temporary directory, with an initialised token and one user.
 fn create_initialized_host() -> (tempfile::TempDir, ApplicationHost) {
     let directory = tempfile::tempdir().unwrap();
-    let initialized_host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
-    let initializer = initialized_application(&initialized_host);
+    let host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
+    let initializer = initialized_application(&host);
     let refused = initializer.run(|| Library::current().unwrap().init_token(0, OFFICER_PIN, "a client's"));
     assert_eq!(refused, Err(Error::ActionProhibited));
     initializer.mark_privileged();
@@ -30,7 +30,7 @@ fn create_initialized_host() -> (tempfile::TempDir, ApplicationHost) {
         library.init_pin(session, USER_PIN).unwrap();
     });
     drop(initializer);
-    (directory, initialized_host)
+    (directory, host)
 }
 
 fn initialized_application(host: &ApplicationHost) -> Application<'_> {
@@ -231,4 +231,35 @@ fn reused_library_does_not_inherit_privileges() {
     let next = initialized_application(&host);
     let made = call_as_application(&next, |library| library.init_token(0, OFFICER_PIN, "mine"));
     assert_eq!(made, Err(Error::ActionProhibited));
+}
+
+#[test]
+fn a_client_keeps_its_rights_through_finalize_and_the_next_one_inherits_none() {
+    let (_directory, host) = create_initialized_host();
+    let client = initialized_application(&host);
+    let is_privileged =
+        |application: &Application<'_>| !application.library.slots.read()[0].token.is_unprivileged_client();
+    client.restrict_to_users(&["web".into()]);
+    client.mark_privileged();
+    client.finalize().unwrap();
+    client.initialize().unwrap();
+    let session = open_session(&client);
+    let login =
+        call_as_application(&client, |library| library.login(session, CKU_USER, Some("user"), USER_PIN));
+    assert_eq!(login, Err(Error::ActionProhibited));
+    assert!(is_privileged(&client));
+    let reused = client.library;
+    drop(client);
+    let next = initialized_application(&host);
+    assert!(std::ptr::eq(next.library, reused) && !is_privileged(&next));
+}
+
+#[test]
+fn a_client_cannot_wait_for_a_slot_event() {
+    let (_directory, host) = create_initialized_host();
+    let client = initialized_application(&host);
+    assert_eq!(
+        call_as_application(&client, |library| library.wait_for_slot_event(true)),
+        Err(Error::NoEvent)
+    );
 }

@@ -32,10 +32,10 @@ impl Token {
         self.unprivileged_client.load(Ordering::Relaxed)
     }
 
-    /// Marks the service's client as privileged: it runs as the service's Unix account or as root, so it could create
+    /// Sets whether the service's client is privileged: it runs as the service's Unix account or as root, so it could create
     /// the token file itself.
-    pub fn mark_client_privileged(&self) {
-        self.unprivileged_client.store(false, Ordering::Relaxed);
+    pub fn set_client_privileged(&self, is_privileged: bool) {
+        self.unprivileged_client.store(!is_privileged, Ordering::Relaxed);
     }
 
     /// Returns whether the calling client's allowlist permits logging in as the user `name`.

@@ -20,10 +20,10 @@ fn socket_account_must_name_the_officer_unless_it_is_privileged() {
     assert_eq!(admit(), Ok(()));
     client.rename_user(read_write_access(&officer), "so", "chief").unwrap();
     assert_eq!(admit(), Err(Refusal::NotNamed), "the name at the login does not count");
-    client.mark_client_privileged();
+    client.set_client_privileged(true);
     assert_eq!(admit(), Ok(()));
-    client.reset_application_state();
-    assert!(admit().is_err(), "the next client inherits nothing");
+    client.set_client_privileged(false);
+    assert!(admit().is_err());
 }
 
 /// A service also disconnects a revoked client, but only at its next poll.
