@@ -81,6 +81,9 @@ pub(crate) fn serve(
         while let Some(message) = incoming.read_message(&mut *stream, max_length)? {
             counts.begin_call();
             let mut permit = Some(quota.acquire_call_permit());
+            if gate.activity().is_closing() {
+                return Ok(());
+            }
             let mut chunk_error = None;
             let response = connection.build_response(message, &mut |chunk| {
                 // A stream lasts as long as its reader likes, so it must not hold up the client's other calls.

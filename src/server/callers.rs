@@ -53,6 +53,13 @@ impl Caller {
         Caller { account: Account::Unix(uid), process, users, enrolled: None }
     }
 
+    /// A client's name does not tell: another token can have a client of that name, and users can be renamed.
+    pub(crate) fn has_same_rights_as(&self, other: &Caller) -> bool {
+        let enrolment =
+            |caller: &Caller| caller.enrolled.as_ref().map(|enrolled| (enrolled.slot, enrolled.client.id));
+        self.account == other.account && self.users == other.users && enrolment(self) == enrolment(other)
+    }
+
     pub(crate) fn remote(enrolled: EnrolledClient, users: Vec<String>, address: IpAddr) -> Caller {
         let name = enrolled.client.name.clone();
         let process =

@@ -7,7 +7,7 @@
 //! effect, and a login is never separated from the request that makes it resumable.
 
 use super::call_statistics::CallKind;
-use super::callers::{Account, Caller};
+use super::callers::Caller;
 use super::clients::AdmittedClient;
 use super::gate::RequestGate;
 use super::requests::RequestExecutor;
@@ -36,7 +36,7 @@ use subtle::ConstantTimeEq;
 /// it, and it is dropped when the last one closes.
 struct SharedApplication {
     application: Application<'static>,
-    account: Account,
+    caller: Caller,
     name: native::ApplicationCredential,
 }
 
@@ -66,8 +66,8 @@ fn application_id(name: &native::ApplicationCredential) -> u64 {
 }
 
 impl Applications {
-    /// Returns the server-side client state that the credential `name` identifies, if its secret matches and it belongs
-    /// to the caller's account. Otherwise creates new state with a new credential.
+    /// Returns the server-side client state that the credential `name` identifies, if its secret matches and it has
+    /// the caller's rights. Otherwise creates new state with a new credential.
     fn find_or_create(
         &self,
         host: &'static ApplicationHost,
@@ -79,7 +79,7 @@ impl Applications {
         all.retain(|_, shared| shared.strong_count() > 0);
         let known = all.get(&application_id(name)).and_then(Weak::upgrade);
         if let Some(known) = known
-            && known.account == caller.account
+            && known.caller.has_same_rights_as(caller)
             && bool::from(known.name.ct_eq(name))
         {
             return Ok(known);
@@ -89,7 +89,7 @@ impl Applications {
         name[..8].copy_from_slice(&NEXT_ID.fetch_add(1, Ordering::Relaxed).to_le_bytes());
         let application = caller.application(host)?;
         application.initialize()?;
-        let shared = Arc::new(SharedApplication { application, account: caller.account.clone(), name });
+        let shared = Arc::new(SharedApplication { application, caller: caller.clone(), name });
         all.insert(application_id(&name), Arc::downgrade(&shared));
         Ok(shared)
     }
@@ -180,11 +180,15 @@ fn respond(
     let (result, changed) = write_tokens::collect_write_tokens(|| {
         let request = request?;
         let _turn = client.quota().acquire_call_permit();
+        if client.activity().is_closing() {
+            return Err(Error::DeviceRemoved);
+        }
         Ok((request.name, executor.execute(&request, responses)?))
     });
     let (name, code) = match result {
         Ok(result) => result,
         Err(Error::HostMemory) => ("", responses.write_error(Error::HostMemory)),
+        Err(Error::DeviceRemoved) => return Err(ErrorKind::ConnectionReset.into()),
         Err(_) => return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request")),
     };
     client.counts().record_call(CallKind::of_function(name), code);

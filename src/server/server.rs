@@ -17,6 +17,7 @@ use super::readiness::{NotReady, Readiness};
 use super::renewals::RenewalQueue;
 use super::{admin, p11_kit, peer};
 use crate::disk_monitor::DiskMonitor;
+use crate::drain::ConnectionActivity;
 use crate::host_state::RefusalCheck;
 use cryptoki_sys::{CK_RV, CKR_OK};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -389,7 +390,7 @@ impl Server {
             } else {
                 continue;
             };
-            if !activity.is_closing() && socket.shutdown(Shutdown::Both).is_ok() {
+            if !activity.is_closing() && disconnect(socket, activity).is_ok() {
                 log::warn!("{} was disconnected: {reason}", caller.process);
             }
         }
@@ -408,7 +409,7 @@ impl Server {
                         && (state.should_fail_over()
                             || state.disk.hang_duration() >= Some(MAX_WAIT_FOR_HUNG_DISK))
                     {
-                        let _ = socket.shutdown(Shutdown::Both);
+                        let _ = disconnect(&socket, &activity);
                     }
                 }
             }
@@ -452,6 +453,12 @@ const LOGIN_EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often the service checks for revoked clients.
 const REVOCATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Also drops the requests that have arrived but not begun, which a client could otherwise delay at will.
+fn disconnect(socket: &Socket, activity: &ConnectionActivity) -> io::Result<()> {
+    activity.close_after_response();
+    socket.shutdown(Shutdown::Both)
+}
 
 /// Whether the client closed the connection, or this service did.
 fn is_disconnected(socket: &Socket) -> bool {
