@@ -5,6 +5,7 @@ use super::remote::{declare_in_out, declare_output, declare_output_count, is_rec
 use super::{trace, trace_format};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
+use strongroom_crypto::guarded::heap;
 use strongroom_model::object::attribute::{self, AttributeShape};
 use strongroom_model::object::template::attribute_label;
 use strongroom_model::object::{Template, Value};
@@ -12,6 +13,11 @@ use strongroom_model::object::{Template, Value};
 /// The maximum number of attributes in a template. No object has this many.
 const MAX_ATTRIBUTES: CK_ULONG = 256;
 const MAX_VALUE_LENGTH: CK_ULONG = attribute::MAX_VALUE_LENGTH as CK_ULONG;
+/// The bytes that all templates nested in one template may have together. Their entries can share memory, so a small request
+/// could otherwise describe billions of them.
+const MAX_NESTED_LENGTH: CK_ULONG = 2 * MAX_VALUE_LENGTH;
+/// A longer value is copied only if the caller has the memory, because many values can share the same bytes.
+const MAX_UNCHECKED_VALUE_LENGTH: CK_ULONG = 4 << 10;
 /// The capacity that a service provides for most attributes with a stale length, in bytes.
 const STALE_BUFFER_LENGTH: usize = 64 << 10;
 
@@ -38,7 +44,7 @@ pub(crate) unsafe fn read_template(
     purpose: TemplatePurpose,
 ) -> Result<Template> {
     // SAFETY: `read_template_at_depth` has the same requirements as this function.
-    unsafe { read_template_at_depth(list, count, purpose, 0) }
+    unsafe { read_template_at_depth(list, count, purpose, 0, &mut 0) }
 }
 
 unsafe fn read_template_at_depth(
@@ -46,28 +52,31 @@ unsafe fn read_template_at_depth(
     count: CK_ULONG,
     purpose: TemplatePurpose,
     depth: usize,
+    nested_length: &mut CK_ULONG,
 ) -> Result<Template> {
     if count > MAX_ATTRIBUTES || depth > attribute::MAX_TEMPLATE_DEPTH || (list.is_null() && count > 0) {
         return Err(Error::ArgumentsBad);
     }
     // SAFETY: the caller guarantees that each attribute and its value are valid.
-    let read_attribute = |index: CK_ULONG| unsafe {
+    let mut read_attribute = |index: CK_ULONG| unsafe {
         let raw_attribute = read(list.wrapping_add(index as usize))?;
-        let value = read_value(&raw_attribute, purpose, depth).map_err(|error| match purpose {
-            TemplatePurpose::Object
-                if error == Error::AttributeTypeInvalid && raw_attribute.type_ == CKA_SUBPRIME =>
-            {
-                error
-                    .because("CKA_SUBPRIME in the template: the key types DSA and X9.42 DH are not supported")
-            }
-            TemplatePurpose::Object => {
-                error.because(format_args!("{} in the template", attribute_label(raw_attribute.type_)))
-            }
-            TemplatePurpose::Search => error.because(format_args!(
-                "{} in the search has a wrong length or form",
-                attribute_label(raw_attribute.type_)
-            )),
-        });
+        let value =
+            read_value(&raw_attribute, purpose, depth, nested_length).map_err(|error| match purpose {
+                TemplatePurpose::Object
+                    if error == Error::AttributeTypeInvalid && raw_attribute.type_ == CKA_SUBPRIME =>
+                {
+                    error.because(
+                        "CKA_SUBPRIME in the template: the key types DSA and X9.42 DH are not supported",
+                    )
+                }
+                TemplatePurpose::Object => {
+                    error.because(format_args!("{} in the template", attribute_label(raw_attribute.type_)))
+                }
+                TemplatePurpose::Search => error.because(format_args!(
+                    "{} in the search has a wrong length or form",
+                    attribute_label(raw_attribute.type_)
+                )),
+            });
         // The trace entry is keyed by the address of `list`, so a nested attribute appears under its own template.
         trace::annotate_input(list, || trace_format::format_attribute(raw_attribute.type_, &value));
         Ok((raw_attribute.type_, value?))
@@ -89,12 +98,26 @@ unsafe fn read_template_at_depth(
     Ok(template)
 }
 
-unsafe fn read_value(raw_attribute: &CK_ATTRIBUTE, purpose: TemplatePurpose, depth: usize) -> Result<Value> {
+unsafe fn read_value(
+    raw_attribute: &CK_ATTRIBUTE,
+    purpose: TemplatePurpose,
+    depth: usize,
+    nested_length: &mut CK_ULONG,
+) -> Result<Value> {
     const ATTRIBUTE_STRUCT_SIZE: CK_ULONG = size_of::<CK_ATTRIBUTE>() as CK_ULONG;
     if raw_attribute.ulValueLen > MAX_VALUE_LENGTH
         || (raw_attribute.pValue.is_null() && raw_attribute.ulValueLen > 0)
     {
         return Err(Error::AttributeValueInvalid);
+    }
+    if depth > 0 || raw_attribute.ulValueLen > MAX_UNCHECKED_VALUE_LENGTH {
+        heap::check_allocation(raw_attribute.ulValueLen as usize)?;
+    }
+    if depth > 0 {
+        *nested_length += raw_attribute.ulValueLen;
+        if *nested_length > MAX_NESTED_LENGTH {
+            return Err(Error::AttributeValueInvalid);
+        }
     }
     // SAFETY: the caller guarantees that `pValue` points to `ulValueLen` bytes.
     unsafe {
@@ -109,6 +132,7 @@ unsafe fn read_value(raw_attribute: &CK_ATTRIBUTE, purpose: TemplatePurpose, dep
                 raw_attribute.ulValueLen / ATTRIBUTE_STRUCT_SIZE,
                 purpose,
                 depth + 1,
+                nested_length,
             )
             .map(Value::Template),
             None if purpose == TemplatePurpose::Search => Ok(Value::Bytes(Vec::new())),

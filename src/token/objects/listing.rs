@@ -1,5 +1,6 @@
 //! Bulk reads for listings and searches. Records are loaded in batches, and each user name is looked up only once.
 
+use super::result_size::ResultSize;
 use crate::objects::find::matches_readable_attributes;
 use crate::objects::sharing::{self, AccessLookup};
 use crate::objects::trusted;
@@ -87,6 +88,7 @@ impl Token {
         // it only if the caller reads or matches `CKA_TRUSTED`.
         let load_trust =
             kinds.contains(&CKA_TRUSTED) || template.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
+        let mut size = ResultSize::default();
         store.load_many(RecordKind::Object, ids, &mut |_, row| {
             let Some((row, _)) = skip_if_tampered(row)? else { return Ok(()) };
             let Some(opened) = skip_if_tampered(self.decrypt_row(store, access.login, &row, load_trust))?
@@ -104,7 +106,7 @@ impl Token {
             if matches_readable_attributes(access, &opened.key, Some(&opened), template)
                 && sharing_attributes.iter().all(same)
             {
-                rows.push(kinds.iter().map(|kind| read(*kind)).collect());
+                rows.push(size.read_row(kinds, read)?);
             }
             Ok(())
         })?;

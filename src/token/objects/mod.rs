@@ -15,6 +15,7 @@ pub(crate) mod openings;
 mod prefetch;
 pub mod profile;
 pub(crate) mod restrictions;
+mod result_size;
 pub(super) mod rotation;
 pub(super) mod sealed;
 mod session_copies;
@@ -33,6 +34,7 @@ use crate::records::user_keys;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
+use result_size::ResultSize;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::acts;
@@ -219,7 +221,7 @@ impl Token {
     ) -> Result<Vec<Result<Value>>> {
         let (found, key) = self.resolve_to_describe(access, handle)?;
         let key = self.join_for_reading(access, handle, key);
-        Ok(kinds.iter().map(|kind| self.read_attribute(access, found.as_ref(), &key, *kind)).collect())
+        ResultSize::default().read_row(kinds, |kind| self.read_attribute(access, found.as_ref(), &key, kind))
     }
 
     /// Like [`Token::attributes`], but also knows `CKA_STRONGROOM_RECIPE_UNMET`, which only a parent key has.
