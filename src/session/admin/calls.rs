@@ -2,6 +2,7 @@
 //! `strongroom_client::admin`.
 
 use super::{LocalSession, describe_hosts};
+use crate::operation::generate_token_iv;
 use crate::{KeyToWrap, NewKeyRequest};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
@@ -138,6 +139,10 @@ impl Calls for LocalSession {
         key: Handle,
     ) -> Result<Vec<u8>> {
         let session = self.session()?;
+        if self.run_with_access(|token, _| generate_token_iv(token, &mut params.clone()))?.is_some() {
+            return Err(Error::MechanismParamInvalid
+                .because("this call cannot return an IV that the token generates"));
+        }
         self.collect_output(|output| {
             self.library
                 .wrap_key(

@@ -26,6 +26,7 @@ use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Value;
+use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
 use strongroom_store::{BodyKey, ReadRecords, RecordHeader, RecordKind, Store, WriteTransaction};
 
@@ -179,7 +180,11 @@ impl NewPassword {
 }
 
 impl Token {
-    pub(crate) fn check_password_length(&self, password: &[u8]) -> Result<()> {
+    pub(crate) fn check_new_password(&self, password: &[u8]) -> Result<()> {
+        // A login would take that part off.
+        if Credential::parse(password).factor.is_some() {
+            return Err(Error::PinInvalid.because("a new password must not end like a second factor"));
+        }
         let allowed = self.config.min_pin_length..=MAX_PIN_LENGTH;
         if allowed.contains(&password.len()) { Ok(()) } else { Err(Error::PinLenRange) }
     }
@@ -206,7 +211,7 @@ impl Token {
             audit_entry =
                 audit_entry.detail("former_sequence", tip.sequence).detail("former_hash", hex(&tip.hash));
         }
-        self.check_password_length(pin)?;
+        self.check_new_password(Credential::parse(pin).password)?;
         validate_user_name(&self.config.default_officer)?;
         let kdf_params = KdfParams::with_random_salt(self.config.kdf)?;
         let keys = UserKeys::random()?;
@@ -348,7 +353,7 @@ impl Token {
         if existing.is_none() {
             validate_user_name(name)?;
         }
-        self.check_password_length(password)?;
+        self.check_new_password(password)?;
         let policy = store.reset_policy()?;
         let kdf_params = KdfParams::with_random_salt(self.config.kdf)?;
         let kek = kdf_params.derive_kek(password, &store.pepper())?;

@@ -86,7 +86,7 @@ impl Token {
         new: Credential<'_>,
         end_logins: bool,
     ) -> Result<Option<Arc<Login>>> {
-        self.check_password_length(new.password)?;
+        self.check_new_password(new.password)?;
         let mut second_factor =
             self.store()?.user(login.user)?.and_then(|user| user.kdf_params.second_factor);
         if let Some(verifier) = &mut second_factor {

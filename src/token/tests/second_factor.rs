@@ -119,3 +119,16 @@ fn reset_by_a_quorum_removes_the_factor_and_keeps_the_objects() {
     let [object] = store.objects_granted_to(login.user).unwrap()[..] else { panic!("one object") };
     assert!(login.can_unwrap_data_key(object, &store.load_key(object, login.user).unwrap().unwrap()));
 }
+
+#[test]
+fn new_password_must_not_end_like_a_second_factor() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
+    let access = read_write_access(&officer);
+    let password = with_factor(&FACTOR);
+    assert_eq!(token.set_pin(ANONYMOUS_ACCESS, b"alice:pw-alice", &password).err(), Some(Error::PinInvalid));
+    assert_eq!(token.reset_password(access, "alice", &password), Err(Error::PinInvalid));
+    assert_eq!(token.create_user(access, "eve", Role::User, &password).err(), Some(Error::PinInvalid));
+    token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
+}
