@@ -5,6 +5,7 @@
 //! `HOSTILE_SEED` is the first seed, and `HOSTILE_SEEDS` their number. With `HOSTILE_SECONDS`, the test runs for that
 //! long instead.
 
+mod connections;
 mod generator;
 mod oracle;
 mod regressions;

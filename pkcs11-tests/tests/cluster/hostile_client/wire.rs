@@ -115,6 +115,16 @@ impl Request {
         self.pointer(Some(encode_words(&list))).word(attributes.len() as u64)
     }
 
+    /// Appends a template with three nested levels. The `width` entries of a level all point to the same memory.
+    pub fn aliased_template(mut self, width: usize, label: &[u8]) -> Request {
+        let mut content = label.to_vec();
+        for kind in [CKA_LABEL, CKA_WRAP_TEMPLATE, CKA_WRAP_TEMPLATE, CKA_WRAP_TEMPLATE] {
+            let length = content.len() as u64;
+            content = encode_words(&[kind, self.add_region(Some(content)), length]).repeat(width);
+        }
+        self.pointer(Some(content)).word(width as u64)
+    }
+
     pub fn get_attributes(session: u64, object: Handle, kinds: &[CK_ATTRIBUTE_TYPE]) -> Request {
         let mut request = Request::new("C_GetAttributeValue", session).word(object);
         let describe = |kind: &u64| [*kind, request.add_region(None), BUFFER_LENGTH as u64];
@@ -208,16 +218,31 @@ pub struct Connection {
 
 impl Connection {
     pub fn open(address: &str, identity: &Arc<ClientConfig>, credential: Credential) -> Result<Connection> {
+        Connection::open_at_slot(address, 0, identity, credential)
+    }
+
+    pub fn open_at_slot(
+        address: &str,
+        slot: CK_SLOT_ID,
+        identity: &Arc<ClientConfig>,
+        credential: Credential,
+    ) -> Result<Connection> {
         let tcp = TcpStream::connect(address)?;
         tcp.set_nodelay(true)?;
         tcp.set_read_timeout(Some(WAIT_TIMEOUT))?;
-        let name = ServerName::try_from("slot-0").map_err(Error::other)?;
+        let name = ServerName::try_from(format!("slot-{slot}")).map_err(Error::other)?;
         let tls = ClientConnection::new(Arc::clone(identity), name).map_err(Error::other)?;
         let (mut stream, mut greeting) = (StreamOwned::new(tls, tcp), [0; GREETING_LENGTH]);
         stream.write_all(&[&[0x81][..], &credential].concat())?;
         stream.read_exact(&mut greeting)?;
         let [_version, credential @ ..] = greeting;
         Ok(Connection { stream, credential })
+    }
+
+    /// Sends the requests in one write, and reads no response.
+    pub fn pipeline(&mut self, requests: &[Request]) -> Result<()> {
+        self.stream.write_all(&requests.iter().flat_map(Request::encode).collect::<Vec<u8>>())?;
+        self.stream.flush()
     }
 
     /// Fails if the host closes the connection, or does not respond in time.
