@@ -27,7 +27,7 @@ use strongroom_operations::key::template;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum TransportCommand {
-    /// Create a key pair that can only receive wrapped keys. It expires automatically.
+    /// Create a key pair that can only receive wrapped keys. Delete it after the import.
     Create {
         /// The transport key's label.
         #[arg(long)]

@@ -9,7 +9,7 @@
 //! object.
 //!
 //! A copy loses its trust with its original. For a key that the officer can see, a mark holds its fingerprint. A copy of a
-//! private key names the key that the officer has trusted.
+//! private key names its ancestors, back to the key that the officer has trusted.
 
 use crate::approvals::Authority;
 use crate::audit::{Event, PendingAuditEntry};
@@ -36,13 +36,23 @@ use strongroom_model::object::{AttributeType, Object, Template, Value, attribute
 use strongroom_model::token::Role;
 use strongroom_store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
-/// In a stored copy of a trusted private key: the CKA_UNIQUE_ID of that key. Programs can neither read nor set it.
+/// In a stored copy of a trusted private key: the CKA_UNIQUE_ID of each ancestor, one after another.
+/// Programs can neither read nor set it.
 const CKA_STRONGROOM_TRUSTED_AS: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0017;
+const UNIQUE_ID_LENGTH: usize = 36;
+/// A more distant copy is not trusted, because each ancestor costs a lookup.
+const MAX_ANCESTORS: usize = 16;
 
 /// Makes a new token copy of `original` obey a later withdrawal of trust from it.
 pub(super) fn link_copy_to_trust(original: &Key, copy: &mut Object) {
-    if original.flag(CKA_TRUSTED) && original.is_private() && copy.get(CKA_STRONGROOM_TRUSTED_AS).is_none() {
-        copy.set(CKA_STRONGROOM_TRUSTED_AS, Value::Bytes(original.audit_id().as_bytes().to_vec()));
+    if !original.flag(CKA_TRUSTED) || !original.is_private() {
+        return;
+    }
+    let ancestors = [copy.bytes(CKA_STRONGROOM_TRUSTED_AS), original.audit_id().as_bytes()].concat();
+    if ancestors.len() > MAX_ANCESTORS * UNIQUE_ID_LENGTH {
+        copy.set(CKA_TRUSTED, Value::Bool(false));
+    } else {
+        copy.set(CKA_STRONGROOM_TRUSTED_AS, Value::Bytes(ancestors));
     }
 }
 
@@ -50,8 +60,9 @@ pub(super) fn link_copy_to_trust(original: &Key, copy: &mut Object) {
 pub(super) fn obey_withdrawals(records: &impl ReadRecords, mut object: Object) -> Result<Object> {
     if object.flag(CKA_TRUSTED) {
         let fingerprint = object.content_fingerprint(&fingerprint_key(records));
-        let original = Id::parse(object.bytes(CKA_STRONGROOM_TRUSTED_AS)).map(Mark::Distrust);
-        for mark in original.into_iter().chain([Mark::DistrustedContent(&fingerprint)]) {
+        let ancestors: Vec<_> =
+            object.bytes(CKA_STRONGROOM_TRUSTED_AS).chunks(UNIQUE_ID_LENGTH).filter_map(Id::parse).collect();
+        for mark in ancestors.into_iter().map(Mark::Distrust).chain([Mark::DistrustedContent(&fingerprint)]) {
             if mark.is_on(records)? {
                 object.set(CKA_TRUSTED, Value::Bool(false));
             }
@@ -74,9 +85,11 @@ pub(crate) fn trust_index_term(trusted: bool) -> IndexTerm {
 }
 
 /// Returns whether an officer's CKA_TRUSTED decision for this object is stored in the blind index. That is the case for
-/// private wrapping keys, whose records officers cannot decrypt.
+/// private wrapping keys, whose records officers cannot decrypt, also after a trusted one has lost CKA_WRAP.
 fn is_trust_stored_in_index(header: &RecordHeader, object: &Object) -> bool {
-    header.owner != Id::NONE && object.class() == CKO_SECRET_KEY && object.flag(CKA_WRAP)
+    header.owner != Id::NONE
+        && object.class() == CKO_SECRET_KEY
+        && (object.flag(CKA_WRAP) || object.flag(CKA_TRUSTED))
 }
 
 /// Sets CKA_TRUSTED according to the officer's decision. The callback `has` checks whether the key has a given index

@@ -35,3 +35,45 @@ fn a_stored_copy_loses_its_trust_with_its_original() {
         assert!(token.object(access, copy).unwrap().flag(CKA_TRUSTED), "a deletion withdraws nothing");
     }
 }
+
+#[test]
+fn trust_is_withdrawn_from_a_key_that_no_longer_wraps() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
+    let access = read_write_access(&alice);
+    let key = insert_object(&token, access, make_wrapping_key("w")).unwrap();
+    set_trust(&token, access, key, true);
+    token.modify(access, key, vec![(CKA_WRAP, Value::Bool(false))]).unwrap();
+    assert!(token.object(access, key).unwrap().flag(CKA_TRUSTED));
+    set_trust(&token, access, key, false);
+    assert!(!token.object(access, key).unwrap().flag(CKA_TRUSTED));
+}
+
+#[test]
+fn a_trusted_copy_has_at_most_16_ancestors_and_loses_its_trust_with_any_of_them() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
+    let access = read_write_access(&alice);
+    let mut chain = vec![insert_object(&token, access, make_wrapping_key("w")).unwrap()];
+    set_trust(&token, access, chain[0], true);
+    for parent in 0..17 {
+        let (copy, _) = token.copy(access, chain[parent], Vec::new()).unwrap();
+        chain.push(insert_object(&token, access, copy).unwrap());
+    }
+    let is_trusted = |key: &Handle| token.object(access, *key).unwrap().flag(CKA_TRUSTED);
+    let trusted_keys = || chain.iter().copied().filter(is_trusted).collect::<Vec<_>>();
+    assert_eq!(trusted_keys(), &chain[..=16]);
+    for ancestor in [15, 1] {
+        set_trust(&token, access, chain[ancestor], false);
+        assert_eq!(trusted_keys(), &chain[..ancestor]);
+    }
+}
+
+/// Lets the officer grant or withdraw trust in a private key of `owner`.
+fn set_trust(token: &Token, owner: Access<'_>, key: Handle, is_trusted: bool) {
+    let id = token.resolve_handle(owner, key).unwrap().0.unwrap().header.id;
+    let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
+    token.set_key_trust(read_write_access(&officer), id, is_trusted).unwrap();
+}
