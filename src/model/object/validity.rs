@@ -3,9 +3,10 @@
 //! Days are in UTC, and both dates are included. A missing date is no limit. Before the first day a key cannot be
 //! used at all. After the last day it protects nothing new (sign, encrypt, wrap, derive), but what it protected
 //! before can still be verified, decrypted and unwrapped. NIST SP 800-57 part 1 §5.3.5 calls this the originator's
-//! and the recipient's usage period. The dates of certificates are for information only (PKCS#11 3.2 §4.6.2).
+//! and the recipient's usage period. A retired version also keeps deriving.
+//! The dates of certificates are for information only (PKCS#11 3.2 §4.6.2).
 
-use super::{AttributeType, Object, Value};
+use super::{AttributeType, Object, Value, version};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 
@@ -17,6 +18,8 @@ pub type Day = i64;
 pub struct Validity {
     from: Day,
     until: Day,
+    /// A retired version's end date cannot be extended, and its old data may need derived keys, so it keeps deriving.
+    is_retired: bool,
 }
 
 /// The usages that remain allowed after a key's end date.
@@ -44,6 +47,7 @@ impl Validity {
             (start, end) => Some(Validity {
                 from: start.map_or(Day::MIN, |date| day(&date).unwrap_or(Day::MAX)),
                 until: end.map_or(Day::MAX, |date| day(&date).unwrap_or(Day::MIN)),
+                is_retired: version::is_retired(object),
             }),
         }
     }
@@ -53,7 +57,10 @@ impl Validity {
     pub fn check_usage_on(&self, usage: AttributeType, today: Day) -> std::result::Result<(), ValidityError> {
         if today < self.from {
             Err(ValidityError::NotYetValid)
-        } else if today > self.until && !USAGES_ALLOWED_AFTER_EXPIRY.contains(&usage) {
+        } else if today > self.until
+            && !USAGES_ALLOWED_AFTER_EXPIRY.contains(&usage)
+            && !(self.is_retired && usage == CKA_DERIVE)
+        {
             Err(ValidityError::Expired)
         } else {
             Ok(())

@@ -236,7 +236,7 @@ pub fn next_version_template(object: &Object, today: [u8; 8]) -> Result<Template
 pub fn pair_identifying_attribute(key_type: Option<u64>) -> AttributeType {
     match key_type {
         Some(CKK_RSA) => CKA_MODULUS,
-        Some(CKK_ML_DSA | CKK_SLH_DSA | CKK_ML_KEM) => CKA_PUBLIC_KEY_INFO,
+        Some(CKK_ML_DSA | CKK_SLH_DSA | CKK_ML_KEM | CKK_DH) => CKA_PUBLIC_KEY_INFO,
         _ => CKA_EC_POINT,
     }
 }
@@ -266,6 +266,8 @@ pub fn public_key_template(private: &Object) -> Template {
         Some(CKK_ML_DSA | CKK_SLH_DSA | CKK_ML_KEM) => {
             template.extend(private.get(CKA_PARAMETER_SET).map(|set| (CKA_PARAMETER_SET, set.clone())))
         }
+        Some(CKK_DH) => template
+            .extend([CKA_PRIME, CKA_BASE].map(|kind| (kind, Value::Bytes(private.bytes(kind).to_vec())))),
         _ => template.push((CKA_EC_PARAMS, Value::Bytes(private.bytes(CKA_EC_PARAMS).to_vec()))),
     }
     template

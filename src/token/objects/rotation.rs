@@ -25,6 +25,7 @@ use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
+use strongroom_crypto::ec::Curve;
 use strongroom_crypto::{Hash, random};
 use strongroom_model::Id;
 use strongroom_model::config::AllowedSwitches;
@@ -172,6 +173,11 @@ fn generate_next_key_pair(
         template.retain(|(kind, _)| *kind != CKA_PUBLIC_EXPONENT);
         template.push((CKA_PUBLIC_EXPONENT, Value::Bytes(vec![1, 0, 1])));
     }
+    // Only the drop-in creates keys with explicit parameters, so the successor names its curve.
+    if let Some(curve) = Curve::from_explicit_params(private.bytes(CKA_EC_PARAMS)) {
+        template.retain(|(kind, _)| *kind != CKA_EC_PARAMS);
+        template.push((CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())));
+    }
     let public_builder = new_builder(template, login)?;
     let private_builder = new_builder(version::next_version_template(private, utc_date(0))?, login)?;
     let (public_material, private_material) =
@@ -248,6 +254,12 @@ impl Token {
             };
         }
         let family = self.find_own_key_versions(access, key.object())?;
+        let precedes = |other: &DecryptedObject| {
+            is_pending_successor_of(key.object(), other.key.object()) && belongs_with_key(other, key.object())
+        };
+        if family.iter().any(precedes) {
+            return Err(Error::ActionProhibited.because("this version is pending: rotate the active one"));
+        }
         let is_pending = |other: &&DecryptedObject| {
             is_pending_successor_of(other.key.object(), key.object()) && belongs_with_key(other, key.object())
         };

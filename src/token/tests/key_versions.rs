@@ -198,3 +198,13 @@ fn another_owners_rotation_does_not_end_a_grace_period() {
     let old = token.object(access, first).unwrap();
     assert!(old.flag(CKA_STRONGROOM_RETIRED) && old.flag(CKA_ENCRYPT));
 }
+
+#[test]
+fn pending_version_cannot_be_rotated() {
+    let family = VersionedKey::new();
+    let (token, alice) = (&family.token, read_write_access(&family.alice));
+    let pending = token.prepare_rotation(alice, family.active_version()).unwrap().key;
+    assert_eq!(token.rotate(alice, pending).err(), Some(Error::ActionProhibited));
+    assert_eq!(token.rotate_routinely(alice, pending).err(), Some(Error::ActionProhibited));
+    assert_eq!(token.find(alice, &label_template("k")).unwrap(), [family.active_version()]);
+}

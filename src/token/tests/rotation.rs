@@ -5,16 +5,26 @@ use super::*;
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::attribute::*;
 use strongroom_model::object::template::CallerRole;
-use strongroom_model::object::{Template, rules, version};
+use strongroom_model::object::{Template, rules, validity, version};
 
 fn log_in_user(token: &Token, name: &str) -> Arc<Login> {
     token.log_in(Role::User, Some(name), format!("pw-{name}").as_bytes()).unwrap()
 }
 
 /// Generates a P-256 key pair as C_GenerateKeyPair does, and returns the public and private handles.
-fn generate_key_pair(token: &Token, login: &Arc<Login>, label: &str) -> (Handle, Handle) {
+pub(super) fn generate_key_pair(token: &Token, login: &Arc<Login>, label: &str) -> (Handle, Handle) {
     let curve = strongroom_crypto::Curve::P256.oid_der().to_vec();
-    let row = mechanism::all().find(|row| row.keys == [CKK_EC] && row.generate_pair.is_some()).unwrap();
+    generate_pair_of_type(token, login, label, CKK_EC, vec![(CKA_EC_PARAMS, Value::Bytes(curve))])
+}
+
+fn generate_pair_of_type(
+    token: &Token,
+    login: &Arc<Login>,
+    label: &str,
+    key_type: u64,
+    domain_parameters: Template,
+) -> (Handle, Handle) {
+    let row = mechanism::all().find(|row| row.keys == [key_type] && row.generate_pair.is_some()).unwrap();
     let common = || {
         vec![
             (CKA_TOKEN, Value::Bool(true)),
@@ -22,9 +32,10 @@ fn generate_key_pair(token: &Token, login: &Arc<Login>, label: &str) -> (Handle,
             (CKA_ID, Value::Bytes(vec![7])),
         ]
     };
-    let public = [common(), vec![(CKA_EC_PARAMS, Value::Bytes(curve))]].concat();
+    let public = [common(), domain_parameters].concat();
     let draft = |class, template| {
-        ObjectBuilder::new(Origin::Generated, Some(class), Some(CKK_EC), template, CallerRole::User).unwrap()
+        ObjectBuilder::new(Origin::Generated, Some(class), Some(key_type), template, CallerRole::User)
+            .unwrap()
     };
     let (public, private) = (draft(CKO_PUBLIC_KEY, public), draft(CKO_PRIVATE_KEY, common()));
     let (first, second) =
@@ -459,4 +470,35 @@ fn retirement_keeps_the_key_rules_for_every_set_of_usages() {
         }
     }
     assert_eq!(refused, [[CKA_WRAP, CKA_DERIVE]], "a rotation refuses these");
+}
+
+#[test]
+fn retired_version_still_derives_after_its_grace_period() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = log_in_user(&token, "alice");
+    let access = read_write_access(&alice);
+    let (_, private) = generate_key_pair(&token, &alice, "pair");
+    token.prepare_rotation(access, private).unwrap();
+    token.finish_rotation(access, private).unwrap();
+    let period = token.object(access, private).unwrap().validity().unwrap();
+    let later = validity::day(b"29990101").unwrap();
+    assert_eq!(period.check_usage_on(CKA_DERIVE, later), Ok(()));
+    assert_eq!(period.check_usage_on(CKA_SIGN, later), Err(validity::ValidityError::Expired));
+}
+
+#[test]
+fn diffie_hellman_pair_is_rotated_with_or_without_its_public_key() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = log_in_user(&token, "alice");
+    let access = read_write_access(&alice);
+    let prime = strongroom_crypto::dh::groups::all()[0].to_vec();
+    let group = vec![(CKA_PRIME, Value::Bytes(prime.clone())), (CKA_BASE, Value::Bytes(vec![2]))];
+    let (public, private) = generate_pair_of_type(&token, &alice, "dh", CKK_DH, group);
+    let second = token.rotate(access, private).unwrap();
+    assert!(version::is_retired(&load_object(&token, &alice, public)));
+    token.destroy(access, second.public.unwrap()).unwrap();
+    let third = token.rotate(access, second.key).unwrap();
+    assert_eq!(load_object(&token, &alice, third.public.unwrap()).bytes(CKA_PRIME), &prime[..]);
 }
