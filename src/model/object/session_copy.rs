@@ -71,6 +71,9 @@ impl Object {
 pub(super) fn inherit_restrictions(reference: &Original, original: &Object, copy: &mut Object) {
     copy_stricter_restrictions(original, copy);
     version::remove_retired_usages(original, copy);
+    if version::is_retired(original) {
+        copy.set(attribute::CKA_STRONGROOM_RETIRED, Value::Bool(true));
+    }
     for (position, kind) in withdrawable_flags().enumerate() {
         if reference.flags >> position & 1 == 1 && !original.flag(kind) && copy.flag(kind) {
             copy.set(kind, Value::Bool(false));

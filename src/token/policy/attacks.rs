@@ -145,6 +145,13 @@ pub fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Result<()>
     }
 }
 
+/// Returns whether a private key has a condition that binds only some usages, and that a new one would therefore escape.
+fn has_conditions_on_usages(key: &Object) -> bool {
+    let is_set = |kind| matches!(key.get(kind), Some(Value::Template(template)) if !template.is_empty());
+    key.flag(CKA_ALWAYS_AUTHENTICATE)
+        || [CKA_DERIVE_TEMPLATE, CKA_DECAPSULATE_TEMPLATE].into_iter().any(is_set)
+}
+
 /// Checks that an object may be changed or copied from `before` to `after`. If two usages are unsafe together, a key
 /// must not have first one and then the other either.
 pub(crate) fn check_attribute_change(
@@ -158,7 +165,12 @@ pub(crate) fn check_attribute_change(
     let signs = |object: &Object| has_any_usage(object, &[CKA_SIGN, CKA_SIGN_RECOVER]);
     let new = match before.class() {
         // CKM_RSA_X_509 signing is raw decryption, and key agreement can decrypt what was wrapped under the public key.
-        CKO_PRIVATE_KEY => gains(&CKA_DERIVE) || gains(&CKA_DECRYPT) || signs(after) && !signs(before),
+        CKO_PRIVATE_KEY => {
+            gains(&CKA_DERIVE)
+                || gains(&CKA_DECRYPT)
+                || signs(after) && !signs(before)
+                || (gains(&CKA_UNWRAP) || gains(&CKA_DECAPSULATE)) && has_conditions_on_usages(before)
+        }
         CKO_SECRET_KEY => {
             let gains_data_usage = !has_any_usage(before, &DATA_USAGES) && has_any_usage(after, &DATA_USAGES);
             // CKA_ENCRYPT does nothing for a generic secret, so one that has it may have derived keys by HMAC.

@@ -186,3 +186,39 @@ fn sealed_copy_is_not_accepted_as_an_ordinary_object() {
     sealed[0] = 3;
     assert_eq!(copied.restore(copied.copy, &sealed), Ok(()));
 }
+
+#[test]
+fn copy_from_before_a_rotation_does_not_revive_the_retired_version() {
+    let copied = CopiedKey::new(make_aes_key("k", true), &[]);
+    let (token, access) = (&copied.token, copied.access());
+    let copy_to_encrypt =
+        || token.copy(access, copied.copy, flags(&[(CKA_TOKEN, true), (CKA_ENCRYPT, true)]));
+    assert_eq!(copy_to_encrypt().err(), None);
+    token.rotate(access, copied.original).unwrap();
+    assert_eq!(copy_to_encrypt().err(), Some(Error::AttributeReadOnly));
+}
+
+#[test]
+fn copy_of_a_private_key_gains_no_usage_that_escapes_its_conditions() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
+    let access = read_write_access(&alice);
+    let (_, private) = super::rotation::generate_key_pair(&token, &alice, "pair");
+    token.modify(access, private, flags(&[(CKA_UNWRAP, false), (CKA_DECAPSULATE, false)])).unwrap();
+    let imposed = Value::Template(flags(&[(CKA_SENSITIVE, true)]));
+    for (kind, condition) in [
+        (CKA_DERIVE_TEMPLATE, imposed.clone()),
+        (CKA_DECAPSULATE_TEMPLATE, imposed),
+        (CKA_ALWAYS_AUTHENTICATE, Value::Bool(true)),
+    ] {
+        let (mut restricted, _) = token.copy(access, private, Vec::new()).unwrap();
+        restricted.set(kind, condition);
+        let restricted = insert_object(&token, access, restricted).unwrap();
+        for usage in [CKA_UNWRAP, CKA_DECAPSULATE] {
+            let refusal = |key| token.copy(access, key, flags(&[(CKA_TOKEN, false), (usage, true)])).err();
+            assert_eq!(refusal(private), None);
+            assert_eq!(refusal(restricted), Some(Error::AttributeReadOnly), "{kind:#x}, {usage:#x}");
+        }
+    }
+}
