@@ -41,7 +41,7 @@ use strongroom_model::object::Value;
 use strongroom_store::{ReadRecords, RecordKind, Store};
 
 /// The field of the token record that holds the schedule as JSON. See `records/token.rs` for the other fields.
-const BACKUP_SCHEDULE_FIELD_TAG: u64 = 30;
+pub(super) const BACKUP_SCHEDULE_FIELD_TAG: u64 = 30;
 /// The allowed retention period in days: 7 to 379, as in AWS CloudHSM.
 pub const KEEP_DAYS_RANGE: std::ops::RangeInclusive<u32> = 7..=379;
 pub const DEFAULT_KEEP_DAYS: u32 = 90;

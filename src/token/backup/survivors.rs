@@ -11,6 +11,7 @@ use super::revocations::{
     DistrustedObjects, UsersLockedSinceBackup, list_locked_users, relock_users, take_lock_marks,
     take_logout_counters,
 };
+use super::schedule::BACKUP_SCHEDULE_FIELD_TAG;
 use super::{public_objects, two_person};
 use crate::accounts::second_factor::SecondFactors;
 use crate::backup::restore::BackupInput;
@@ -19,11 +20,13 @@ use crate::objects::restrictions;
 use crate::records::REGISTRY_ID;
 use crate::records::client::{self, Client, is_marked_as_revoked};
 use crate::records::marks::Mark;
+use crate::records::token::{ReadTokenRecord, WriteTokenRecord};
 use RestorePath::*;
 use std::collections::BTreeSet;
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
+use strongroom_model::object::Value;
 use strongroom_store::{ReadRecords, RecordKind, RecordRow, WriteTransaction};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,6 +42,7 @@ pub(super) enum RestorePath {
 const SURVIVORS: &[(Capture, &[RestorePath])] = &[
     (withdrawn_trust, &[Whole, User, Key]),
     (approvers, &[Whole]),
+    (backup_schedule, &[Whole]),
     (key_restrictions, &[Whole, User, Key]),
     (second_factors, &[Whole, User]),
     (locks, &[Whole, User, Merge]),
@@ -127,6 +131,24 @@ fn withdrawn_trust<'a>(_: &WriteTransaction<'_>, restore: &'a RestoreInputs<'a>)
 fn approvers<'a>(before: &WriteTransaction<'_>, _: &'a RestoreInputs<'a>) -> Result<Reapply<'a>> {
     let registry = before.full_record(REGISTRY_ID)?;
     Ok(Box::new(move |change, _, _| two_person::keep_registry(change, registry.as_ref())))
+}
+
+/// Its recovery keys get backups without approval, so one that was withdrawn must not return.
+fn backup_schedule<'a>(before: &WriteTransaction<'_>, _: &'a RestoreInputs<'a>) -> Result<Reapply<'a>> {
+    // A damaged record must not prevent the restore that repairs it.
+    let schedule = before.token_field(BACKUP_SCHEDULE_FIELD_TAG).unwrap_or_default();
+    Ok(Box::new(move |change, _, _| {
+        if change.token_field(BACKUP_SCHEDULE_FIELD_TAG)? == schedule {
+            return Ok(());
+        }
+        log::warn!(
+            "the backup has another schedule, which was not restored: `strongroom backup schedule show` has the present one"
+        );
+        change.set_token_field(
+            BACKUP_SCHEDULE_FIELD_TAG,
+            (!schedule.is_empty()).then_some(Value::Bytes(schedule)),
+        )
+    }))
 }
 
 /// What owners have restricted, and which version of each key is active.

@@ -297,3 +297,20 @@ fn backup_without_host_id_is_pruned_only_by_its_creator() {
     assert_eq!(fixture.prune_backups(&token), [old, older]);
     assert!(precious.exists());
 }
+
+#[test]
+fn a_restore_brings_back_no_withdrawn_recovery_key() {
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    let set = |schedule: Option<&BackupSchedule>| {
+        token.set_backup_schedule(read_write_access(&log_in_officer(&token)), schedule).unwrap()
+    };
+    set(Some(&daily_schedule(&fixture)));
+    let file = fixture.back_up(&token);
+    let recipients = vec![generate_recovery_key().unwrap().0.to_string()];
+    for later in [Some(BackupSchedule { recipients, ..daily_schedule(&fixture) }), None] {
+        set(later.as_ref());
+        fixture.restore(&token, &file, RestoreScope::Whole, true).unwrap();
+        assert_eq!(token.backup_schedule(), Ok(later));
+    }
+}
