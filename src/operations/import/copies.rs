@@ -13,7 +13,7 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_keyfile::validation::validate_public_key;
-use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
+use strongroom_model::key_state::{KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now};
 use strongroom_model::object::source::ObjectSource;
 use strongroom_model::object::{Object, Template, Value, check_value};
 use strongroom_model::x509::Certificate;
@@ -22,7 +22,7 @@ use strongroom_protocol::admin::report::{Failure, failure};
 /// A class, and the hash of each of its [`identifying_attributes`].
 type ContentKey = (u64, Vec<Vec<u8>>);
 
-#[derive(PartialEq)]
+#[derive(Clone, PartialEq)]
 struct ObjectNames {
     label: Vec<u8>,
     id: Vec<u8>,
@@ -30,7 +30,10 @@ struct ObjectNames {
 
 struct ExistingObject {
     names: ObjectNames,
-    is_suspended: bool,
+    state: KeyState,
+    /// Whether a source has exactly these names, so that no other may count as renamed to them.
+    is_reserved: bool,
+    is_matched: bool,
 }
 
 pub struct ObjectCopier<'a> {
@@ -40,33 +43,48 @@ pub struct ObjectCopier<'a> {
     /// The attributes that close a key. Empty without approvers.
     approvers: Template,
     has_noted_closing: bool,
-    /// The objects from before the import that no source has been matched with yet.
-    unmatched: HashMap<ContentKey, Vec<ExistingObject>>,
+    /// The objects from before the import.
+    existing: HashMap<ContentKey, Vec<ExistingObject>>,
 }
 
 impl<'a> ObjectCopier<'a> {
     pub fn new(session: &'a Session, options: ImportSettings<'a>, is_dry_run: bool) -> Result<Self, Failure> {
         let user = session.current_user()?.ok_or(Error::UserNotLoggedIn)?.name;
-        let mut unmatched: HashMap<_, Vec<_>> = HashMap::new();
+        let today = date_days_from_now(0);
+        let mut existing: HashMap<_, Vec<_>> = HashMap::new();
         for class in [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY, CKO_CERTIFICATE, CKO_DATA] {
             let kinds = [
-                &[CKA_LABEL, CKA_ID, CKA_STRONGROOM_SUSPENDED],
+                &STATE_ATTRIBUTES[..],
+                &[CKA_LABEL, CKA_ID],
                 identifying_attributes(class),
                 &ObjectSource::ATTRIBUTES,
             ]
             .concat();
             let (rows, _) = session.list(search_template(class, &[]), kinds, usize::MAX)?;
             for row in rows.iter().filter(|row| ObjectSource::from_row(row).is_stored_by(&user)) {
-                let [label, id, suspended, content @ .., _, _] = &row[..] else { continue };
+                let Some([label, id, content @ .., _, _]) = row.get(STATE_ATTRIBUTES.len()..) else {
+                    continue;
+                };
                 let names = ObjectNames { label: to_bytes(label), id: to_bytes(id) };
-                unmatched
-                    .entry(build_content_key(class, content))
-                    .or_default()
-                    .push(ExistingObject { names, is_suspended: *suspended == Ok(Value::Bool(true)) });
+                existing.entry(build_content_key(class, content)).or_default().push(ExistingObject {
+                    names,
+                    state: compute_key_state(row, today),
+                    is_reserved: false,
+                    is_matched: false,
+                });
             }
         }
         let approvers = options.closing.attributes(session)?;
-        Ok(ObjectCopier { session, options, is_dry_run, approvers, has_noted_closing: false, unmatched })
+        Ok(ObjectCopier { session, options, is_dry_run, approvers, has_noted_closing: false, existing })
+    }
+
+    /// Announces an object that will be copied. All must be announced before the first copy.
+    pub fn announce(&mut self, object: &Object) {
+        let names = self.choose_names(object);
+        let mut candidates = self.existing.get_mut(&content_key_of(object)).into_iter().flatten();
+        if let Some(stored) = candidates.find(|stored| !stored.is_reserved && stored.names == names) {
+            stored.is_reserved = true;
+        }
     }
 
     /// `object` is what `template` describes, with the attributes that are computed from it.
@@ -145,7 +163,7 @@ impl<'a> ObjectCopier<'a> {
     /// also have kept its id or the beginning of its label.
     fn take_match(&mut self, object: &Object, names: &ObjectNames) -> Option<ObjectNames> {
         let class = object.class();
-        let candidates = self.unmatched.get_mut(&content_key_of(object))?;
+        let candidates = self.existing.get_mut(&content_key_of(object))?;
         let is_renamed = |stored: &ObjectNames| match class {
             CKO_SECRET_KEY => {
                 !names.id.is_empty() && stored.id == names.id
@@ -155,26 +173,48 @@ impl<'a> ObjectCopier<'a> {
         };
         let position = candidates
             .iter()
-            .position(|stored| stored.names == *names)
-            .or_else(|| candidates.iter().position(|stored| is_renamed(&stored.names)))?;
-        Some(candidates.swap_remove(position).names)
+            .position(|stored| !stored.is_matched && stored.names == *names)
+            .or_else(|| {
+                candidates
+                    .iter()
+                    .position(|stored| !stored.is_matched && !stored.is_reserved && is_renamed(&stored.names))
+            })?;
+        candidates[position].is_matched = true;
+        Some(candidates[position].names.clone())
     }
 
-    /// Warns of each secret key that may be this one under another name. A copy must not undo its suspension.
+    /// Refuses a copy that would undo a key's restrictions, and warns of each secret key that may be this one renamed.
     fn check_similar_keys(&self, object: &Object) -> Result<Vec<String>, Failure> {
-        let similar =
-            self.unmatched.get(&content_key_of(object)).filter(|_| object.class() == CKO_SECRET_KEY);
-        let check = |stored: &ExistingObject| {
-            let [label, own] = [&stored.names.label, object.bytes(CKA_LABEL)].map(String::from_utf8_lossy);
-            match stored.is_suspended {
-                true => Err(failure!("It has the check value of the suspended key {label}.")
-                    .hint("if it is another key, resume that one during the import.")),
-                false => Ok(format!(
-                    "Warning: {own} has the check value of {label}, and is probably the same key."
-                )),
+        let mut warnings = Vec::new();
+        if !matches!(object.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY) {
+            return Ok(warnings);
+        }
+        let is_secret = object.class() == CKO_SECRET_KEY;
+        let evidence = if is_secret { "check value" } else { "public key" };
+        let own = String::from_utf8_lossy(object.bytes(CKA_LABEL));
+        for stored in self.existing.get(&content_key_of(object)).into_iter().flatten() {
+            let label = String::from_utf8_lossy(&stored.names.label);
+            if let Some(state) = name_restricted_state(stored.state) {
+                return Err(failure!("It has the {evidence} of the {state} key {label}.")
+                    .hint("a copy would escape that restriction. If you need one, lift the restriction during the import."));
             }
-        };
-        similar.into_iter().flatten().map(check).collect()
+            if is_secret && !stored.is_matched && !stored.is_reserved {
+                warnings.push(format!(
+                    "Warning: {own} has the check value of {label}, and is probably the same key."
+                ));
+            }
+        }
+        Ok(warnings)
+    }
+}
+
+fn name_restricted_state(state: KeyState) -> Option<&'static str> {
+    match state {
+        KeyState::InUse | KeyState::Pending => None,
+        KeyState::Suspended => Some("suspended"),
+        KeyState::NotYetValid => Some("not yet valid"),
+        KeyState::Replaced => Some("retired"),
+        KeyState::Expired => Some("expired"),
     }
 }
 

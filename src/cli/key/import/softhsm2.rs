@@ -45,6 +45,9 @@ impl Softhsm2Import {
             placing.id = None;
         }
         let mut copier = ObjectCopier::new(&session, self.placing.settings(), self.dry_run)?;
+        for object in files.iter().flat_map(|file| &file.object) {
+            copier.announce(&object.validated);
+        }
         let sources: Vec<_> = files.iter().map(|file| (file.description.clone(), file)).collect();
         let mut imported = Vec::new();
         let outcome = import_each(context, "object", &sources, &placing, self.dry_run, |file, _| {
