@@ -41,6 +41,12 @@ fn list_protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>,
     let mut add = |path: Option<&Path>, what: String| files.extend(path.map(|path| (path.to_owned(), what)));
     add(context.options.config.clone().or_else(Config::default_path).as_deref(), "the configuration".into());
     add(std::env::var_os("STRONGROOM_APPROVER_KEY").as_deref().map(Path::new), "an approver's key".into());
+    #[cfg(unix)]
+    if context.options.softhsm2_token.is_some() {
+        for file in crate::softhsm2::list_drop_in_files() {
+            add(Some(&file), "a file of the drop-in".into());
+        }
+    }
     let config = context.config()?;
     for slot in &config.slots {
         let id = slot.id;

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use strongroom_base::format::format_names;
 use strongroom_base::notices::queue_notice;
 use strongroom_crypto::Secret;
+use strongroom_files::system::real_path;
 use strongroom_model::config::{AllowedSwitches, Config};
 use strongroom_softhsm2::configuration::DropInConfig;
 use strongroom_softhsm2::reader::{ObjectFile, OldToken};
@@ -77,6 +78,10 @@ pub(crate) fn note_changes(files: &[&ObjectFile], allowed: AllowedSwitches) {
 }
 
 pub(crate) fn check_token_option(context: &Context) -> Result<(), Failure> {
+    // clap misses the conflict if a subcommand stands between the two.
+    if context.options.softhsm2_token.is_some() && context.options.config.is_some() {
+        return Err(Failure::usage("--softhsm2-token cannot be used with --config."));
+    }
     let is_running = |name: &&str| strip_command(&context.line.command, name).is_some();
     if context.options.softhsm2_token.is_some() && COMMANDS_FOR_CONFIGURED_SLOTS.iter().any(is_running) {
         return Err(Failure::usage("This command does not take --softhsm2-token.").hint(
@@ -93,10 +98,27 @@ pub(crate) fn configure_token(name: &Path) -> Result<Config, Failure> {
     let is_directory = text.contains('/') || name.join(directory::TOKEN_FILE).exists();
     let config = if is_directory { DropInConfig::load_or_default()? } else { DropInConfig::load()? };
     let path = if is_directory { name.to_owned() } else { find_token(&config, &text)? };
+    if is_directory
+        && !text.contains('/')
+        && list_named_tokens(&config, &text)
+            .is_ok_and(|named| named.iter().any(|other| !is_same_directory(other, name)))
+    {
+        return Err(failure!(
+            "{text} names both a directory here and a token in {}.",
+            config.token_directory.display()
+        )
+        .hint("put ./ in front for the directory, or run this elsewhere for the token."));
+    }
     if directory::is_unconverted(&path) {
         return Err(slots::build_unconverted_error(&path));
     }
-    if directory::scan(&path).is_ok_and(|found| !found.ours.is_empty()) {
+    // The advice for a damaged token moves it into such a subdirectory.
+    let is_set_aside = |token: &PathBuf| {
+        token.file_name().is_some_and(|name| name.to_string_lossy().starts_with("previous-token"))
+    };
+    if is_same_directory(&path, &config.token_directory)
+        || directory::scan(&path).is_ok_and(|found| !found.ours.iter().all(is_set_aside))
+    {
         return Err(failure!("{text} is a directory of tokens.")
             .hint("name one of its subdirectories, or a token's label."));
     }
@@ -109,11 +131,28 @@ pub(crate) fn configure_token(name: &Path) -> Result<Config, Failure> {
     Ok(config.for_one_token(&path))
 }
 
+fn is_same_directory(one: &Path, other: &Path) -> bool {
+    matches!((real_path(one), real_path(other)), (Ok(one), Ok(other)) if one == other)
+}
+
+/// Returns the drop-in's configuration file, and the files of all its tokens.
+pub(crate) fn list_drop_in_files() -> Vec<PathBuf> {
+    let found = DropInConfig::load_or_default().and_then(|config| directory::scan(&config.token_directory));
+    let tokens = found.unwrap_or_default().ours;
+    tokens
+        .iter()
+        .flat_map(|token| directory::list_token_files(token))
+        .chain(strongroom_softhsm2::configuration::find())
+        .collect()
+}
+
+fn list_named_tokens(config: &DropInConfig, name: &str) -> Result<Vec<PathBuf>, Failure> {
+    let by_serial = slots::find_tokens(config, None, Some(name)).unwrap_or_default();
+    if by_serial.is_empty() { slots::find_tokens(config, Some(name), None) } else { Ok(by_serial) }
+}
+
 fn find_token(config: &DropInConfig, name: &str) -> Result<PathBuf, Failure> {
-    let mut found = slots::find_tokens(config, None, Some(name)).unwrap_or_default();
-    if found.is_empty() {
-        found = slots::find_tokens(config, Some(name), None)?;
-    }
+    let mut found = list_named_tokens(config, name)?;
     let count = found.len();
     found.pop().filter(|_| count == 1).ok_or_else(|| {
         failure!("{count} readable tokens in {} are named {name}.", config.token_directory.display()).hint(

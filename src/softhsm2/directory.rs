@@ -3,18 +3,21 @@
 //! The serial number gives the slot number. It is outside the token's file so that it survives C_InitToken and restores,
 //! and so that C_Initialize opens no token.
 
+use crate::configuration::DropInConfig;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use strongroom_base::access::{Access, check_access};
+use strongroom_base::error::succeeds_without_logging;
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::hex;
 use strongroom_base::path::parent_directory;
 use strongroom_crypto::Hash;
 use strongroom_model::Id;
 use strongroom_model::config::read_small;
+use strongroom_store::Store;
 
 pub const TOKEN_FILE: &str = "token.db";
 pub(crate) const SEAL_FILE: &str = "token.seal";
@@ -56,6 +59,11 @@ pub fn scan(token_directory: &Path) -> Result<TokenDirectories, Failure> {
     Ok(found)
 }
 
+/// Returns the files without which a token of this directory would lose its keys or its slot.
+pub fn list_token_files(token: &Path) -> [PathBuf; 5] {
+    [TOKEN_FILE, "token.db-wal", "token.db-shm", SEAL_FILE, SERIAL_FILE].map(|name| token.join(name))
+}
+
 pub fn is_unconverted(directory: &Path) -> bool {
     // SoftHSM2 may leave an empty file in a directory that is not its own.
     let is_token = |file: fs::Metadata| file.len() > 0 || !directory.join(TOKEN_FILE).exists();
@@ -85,8 +93,15 @@ pub fn slot_number(serial: &str) -> u64 {
 }
 
 /// Fails before it deletes a file if the directory itself could not be removed. Subdirectories stay: they have backups.
-pub fn remove_token(directory: &Path) -> io::Result<()> {
+pub fn remove_token(config: &DropInConfig, directory: &Path) -> io::Result<()> {
     check_access(parent_directory(directory), Access::WRITE_OK)?;
+    check_access(directory, Access::WRITE_OK)?;
+    // Running programs keep a removed file, so erase it first, unless a link makes it another token's too.
+    let file = directory.join(TOKEN_FILE).symlink_metadata()?;
+    let erase = |slot| succeeds_without_logging(|| Store::create(slot, |_| Ok(())));
+    if !(file.is_file() && file.nlink() == 1 && config.for_one_token(directory).slots.iter().all(erase)) {
+        log::warn!("{} was not erased, so programs that are logged in keep its keys", directory.display());
+    }
     fs::remove_file(directory.join(TOKEN_FILE))?;
     let mut is_empty = true;
     for entry in fs::read_dir(directory)? {

@@ -106,6 +106,11 @@ impl OldToken {
         !self.attributes.bytes(USER_BLOB).is_empty()
     }
 
+    pub(crate) fn has_changed_pins(&self) -> Result<bool, Failure> {
+        let now = OldToken::open(self.directory.clone())?.attributes;
+        Ok([OFFICER_BLOB, USER_BLOB].into_iter().any(|blob| now.bytes(blob) != self.attributes.bytes(blob)))
+    }
+
     /// Returns the master key, which is the same for both roles.
     pub fn unlock(&self, role: Role, pin: &[u8]) -> Result<Secret, Failure> {
         let (blob, name) = if role == Role::Officer { (OFFICER_BLOB, "SO PIN") } else { (USER_BLOB, "PIN") };

@@ -1,14 +1,17 @@
 """The drop-in's installation, its configuration, and what scripts do to its directory."""
 import os
+import re
 import resource
 import shutil
 import unittest
 
-from harness import DROP_IN, PINS, REAL, Case, outcome
+from harness import DROP_IN, PINS, REAL, Case, Refused, outcome
 
 TOOL = "pkcs11-tool --module $MODULE --login --pin 1234"
 GENERATE = f"{TOOL} --keypairgen --key-type EC:prime256v1 --id 01"
 SIGN = f"echo data | {TOOL} --sign -m ECDSA-SHA256 --id 01 >/dev/null"
+BACK_UP = "echo a long phrase >phrase; strongroom --softhsm2-token one backup create --out saved --passphrase-file phrase"
+RESTORE = "backup restore saved --passphrase-file phrase"
 
 
 class Directories(Case):
@@ -45,6 +48,15 @@ class Directories(Case):
         for module in ["/usr/lib/softhsm/libsofthsm2.so", "absent.so"]:
             self.assertIn("--module", self.sh(f"softhsm2-util --module {module} --delete-token --token one", fails=True))
         self.sh(f"softhsm2-util --module $MODULE --delete-token --token one; test ! -e {token}")
+
+    def test_a_running_program_loses_the_keys_of_a_deleted_token(self):
+        self.ours.make_token()
+        self.sh(GENERATE)
+        self.ours.log_in()
+        [key] = self.ours.find(CLASS="CKO_PRIVATE_KEY")
+        self.ours.use("Sign", key, "ECDSA")
+        self.sh("softhsm2-util --delete-token --token one")
+        self.assertRaises(Refused, self.ours.use, "Sign", key, "ECDSA")
 
     def test_a_certificate_is_imported(self):
         self.ours.make_token()
@@ -139,6 +151,33 @@ class Directories(Case):
         self.assertEqual(self.sh("softhsm2-util --show-slots"), listing)
         self.assertEqual({path.stat().st_uid for path in token.iterdir()}, {self.ours.tokens.stat().st_uid})
         self.assertIn("[[slot]]", self.sh("strongroom --softhsm2-token one serve --socket socket", fails=True))
+
+    def test_an_ambiguous_choice_of_token_is_refused(self):
+        self.ours.make_token()
+        self.sh(f"{BACK_UP}; strongroom --softhsm2-token ./one {RESTORE}; touch own.toml")
+        for arguments, cause in [("one key list", "names both"), ("./one key list --config own.toml", "cannot be used with")]:
+            with self.subTest(arguments):
+                self.assertIn(cause, self.sh(f"strongroom --softhsm2-token {arguments}", fails=True))
+        self.sh("strongroom --softhsm2-token ./one key list; cd tokens; mv * one; strongroom --softhsm2-token one key list")
+
+    def test_a_damaged_token_is_restored_as_advised(self):
+        token = self.ours.make_token()
+        self.sh(f"{GENERATE}; {BACK_UP}; echo damage | dd of={token}/token.db conv=notrunc")
+        restore = f"strongroom --softhsm2-token {token} {RESTORE}"
+        advice = re.search("mkdir.*done", self.sh(restore, fails=True))[0]
+        self.sh(f"{advice}; {restore}; {SIGN}; strongroom --softhsm2-token one verify")
+
+    def test_the_empty_directory_of_tokens_does_not_become_a_token(self):
+        self.ours.make_token()
+        self.sh(f"{BACK_UP}; rm -r tokens/*")
+        self.assertIn("directory of tokens", self.sh(f"strongroom --softhsm2-token ./tokens {RESTORE}", fails=True))
+
+    def test_output_replaces_no_file_of_the_drop_in(self):
+        token, other = self.ours.make_token(), self.ours.make_token("two")
+        sign = "strongroom --softhsm2-token one crypto sign key data --out"
+        self.sh(f"{GENERATE} --token-label one --label key; echo data >data; {sign} signature")
+        for path in [other / "token.db", other / "token.seal", token / "serial", self.ours.config]:
+            self.assertIn("not overwritten", self.sh(f"{sign} {path}", fails=True))
 
     def test_a_thousand_tokens_need_few_descriptors(self):
         token = self.ours.make_token()

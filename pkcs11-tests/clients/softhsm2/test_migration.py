@@ -6,6 +6,7 @@ import re
 import shutil
 import struct
 
+import pexpect
 from harness import DROP_IN, P256, REAL, Case, encode, mechanism, outcome, template
 
 TOOL = "pkcs11-tool --module $MODULE --login --pin 1234"
@@ -186,6 +187,59 @@ class Migration(Case):
         self.real.sh(f"{TOOL} --keygen --key-type AES:16 --private --label key")
         self.sh(f"{IMPORT}; strongroom key set-attribute key --name label --value stolen; strongroom key suspend stolen")
         self.assertIn("suspended key stolen", self.sh(IMPORT, fails=True))
+
+    def test_a_second_name_neither_revives_a_key_nor_is_lost(self):
+        self.real.sh("""openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out key.pem
+            for n in 1 2; do softhsm2-util --import key.pem --token one --label key$n --id 0$n --pin 1234; done""")
+        self.sh("strongroom key import key.pem --label key2 --id 02; strongroom key suspend key2")
+        self.assertIn("suspended key key2", self.sh(IMPORT, fails=True))
+        self.sh(f"strongroom key resume key2; {IMPORT}")
+        self.ordinary.log_in()
+        self.assertEqual([len(self.ordinary.find(label=label)) for label in (b"key1", b"key2")], [2, 2])
+
+    def test_a_second_run_revives_no_retired_or_expired_key(self):
+        self.real.sh(f"for key in a b; do {TOOL} --keygen --key-type AES:16 --private --label $key; done")
+        self.sh(f"""{IMPORT}; for key in a b; do strongroom key set-attribute $key --name label --value my-$key; done
+            strongroom key rotate my-a --retire-now; strongroom key set-validity my-b --until 2020-01-01""")
+        said = self.sh(IMPORT, fails=True)
+        for text in ["retired key my-a.v1", "expired key my-b"]:
+            self.assertIn(text, said)
+
+    def test_a_conversion_keeps_acls(self):
+        self.sh("chmod -R go= tokens; setfacl -R -m user:7002:rwX tokens/*")
+        expected = self.sh("getfacl --omit-header tokens/*/{.,token.object,token.object}")
+        self.sh(CONVERT)
+        self.assertEqual(self.sh("getfacl --omit-header tokens/*/{.,token.db,token.seal}"), expected)
+
+    def test_a_pin_change_stops_the_conversion(self):
+        variables = {"HOME": self.ours.home, "XDG_RUNTIME_DIR": self.ours.home, "SOFTHSM2_CONF": self.ours.config,
+                     "STRONGROOM_FROM_PIN": "1234"}
+        with pexpect.spawn(os.environ["STRONGROOM_COMMAND"], ["slot", "convert-softhsm2"], env=variables, timeout=300) as conversion:
+            conversion.expect("SO PIN")
+            self.real.sh(f"{TOOL} --change-pin --new-pin 4321")
+            conversion.waitnoecho()
+            conversion.sendline("567890")
+            self.assertIn(b"has changed the token", conversion.read())
+        self.sh(f"STRONGROOM_FROM_PIN=4321 {CONVERT}; pkcs11-tool --module $MODULE --login --pin 4321 -O")
+
+    def test_a_key_with_explicit_parameters_is_rotated(self):
+        self.sh("openssl ecparam -name P-256 -param_enc explicit -outform DER -out curve")
+        self.real.log_in()
+        self.real.generate_pair("EC", {"ec_params": (self.real.home / "curve").read_bytes()}, token=True, label=b"key")
+        self.sh(f"{IMPORT}; {CONVERT}")
+        for product, option in [(self.ours, "--softhsm2-token one"), (self.ordinary, "")]:
+            self.sh(f"strongroom {option} key rotate key --retire-now")
+            product.log_in()
+            self.assertEqual(len(product.find(label=b"key", ec_params=P256)), 2)
+
+    def test_the_printed_switches_let_a_sensitive_key_be_wrapped(self):
+        self.real.log_in()
+        self.real.generate(token=True, value_len=32, label=b"kek")
+        self.real.generate(token=True, value_len=32, label=b"dek", sensitive=True, extractable=True)
+        for line in re.findall(r"strongroom\.allow\.\w+ = true", self.sh(CONVERT)):
+            self.ours.configure(line)
+        self.ours.log_in()
+        self.ours.output_of("WrapKey", mechanism("AES_KEY_WRAP"), *self.ours.find(label=b"kek"), *self.ours.find(label=b"dek"))
 
     def test_a_partly_failed_import_names_the_approvers(self):
         self.real.sh(f"{TOOL} --keypairgen --key-type EC:prime256v1 --label key; touch {self.token}/empty.object")

@@ -198,8 +198,9 @@ fn delete_token(options: &ToolOptions) -> Result<(), Failure> {
     let selection = options
         .describe_selection()
         .ok_or_else(|| Failure::new("Choose a token with --token or --serial."))?;
+    let config = DropInConfig::load()?;
     let found = slots::find_tokens(
-        &DropInConfig::load()?,
+        &config,
         options.unpadded("token").as_deref(),
         options.unpadded("serial").as_deref(),
     )?;
@@ -207,7 +208,7 @@ fn delete_token(options: &ToolOptions) -> Result<(), Failure> {
         say(format_args!("Found token ({}) with matching {selection}.", name.display()));
     }
     let path = take_only(found, selection)?;
-    strongroom_softhsm2::directory::remove_token(&path)
+    strongroom_softhsm2::directory::remove_token(&config, &path)
         .map_err(|error| failure!("{} cannot be deleted: {error}.", path.display()))?;
     if path.exists() {
         print_stderr(format_args!("{NAME}: the token's backups and other subdirectories are kept.\n"));

@@ -80,6 +80,8 @@ impl OldObject {
         let has_cipher = matches!(key.key_type(), Some(CKK_AES | CKK_DES3 | CKK_RSA));
         let has_data_usage =
             key.class() == CKO_SECRET_KEY && has_any(&[CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY]);
+        let protects_keys = has_cipher && has_any(&[CKA_WRAP, CKA_UNWRAP])
+            || key.class() == CKO_SECRET_KEY && key.flag(CKA_DERIVE);
         let needs = [
             (
                 has_cipher && has_data_usage && has_any(&[CKA_WRAP, CKA_UNWRAP]),
@@ -88,6 +90,11 @@ impl OldObject {
             ),
             (has_cipher && key.flag(CKA_WRAP), AllowSwitch::ForeignWrappingKeys, "wrap sensitive keys"),
             (has_data_usage && key.flag(CKA_DERIVE), AllowSwitch::Loosening, "derive keys"),
+            (
+                protects_keys && key.flag(CKA_SENSITIVE) && key.flag(CKA_EXTRACTABLE),
+                AllowSwitch::WrapWrappingKeys,
+                "be wrapped",
+            ),
         ];
         needs.into_iter().filter_map(|(is_needed, switch, usage)| is_needed.then_some((switch, usage)))
     }
