@@ -40,6 +40,10 @@ struct SentBatch {
     revision: i64,
 }
 
+fn is_user(row: &RecordRow) -> bool {
+    row.record.header.content_kind() == RecordKind::User
+}
+
 impl Replica<'_> {
     /// Sends the next records from the outbox (the queue of unsent changes) to etcd. Returns whether more may be
     /// waiting. The records of a conflicting batch are sent one by one, until `conflict_time` has passed.
@@ -60,7 +64,12 @@ impl Replica<'_> {
             self.member.store.set_bulk_mode(records.len() == MAX_BATCH_RECORDS);
             let prepare_next = || {
                 self.mark_batch_sent(last)?;
-                if start.elapsed() < MAX_BURST_TIME { self.prepare_batch(&records) } else { Ok(None) }
+                // A user in flight may have new keys by now, which must precede their objects.
+                if start.elapsed() < MAX_BURST_TIME && !records.iter().any(is_user) {
+                    self.prepare_batch(&records)
+                } else {
+                    Ok(None)
+                }
             };
             let (response, following) =
                 traffic.run_while_waiting(client.compare_and_swap(puts), prepare_next).await;
@@ -70,8 +79,12 @@ impl Replica<'_> {
                     following?;
                     let (is_conflict, failed_at) = (response.is_ok(), Instant::now());
                     for row in records {
+                        let id = row.record.header.id;
+                        let must_precede = is_user(&row);
                         self.send_record(client, row).await?;
-                        if is_conflict && failed_at.elapsed() >= conflict_time {
+                        if is_conflict && failed_at.elapsed() >= conflict_time
+                            || must_precede && self.member.store.is_awaiting_replication(id)?
+                        {
                             break;
                         }
                     }

@@ -330,6 +330,8 @@ impl Store {
         })
     }
 
+    /// A queued user comes before each object that is encrypted for them, whatever their places in the queue. The object
+    /// may need keys that only that record has, and replaces the version that other hosts can read.
     fn read_outbox(
         &self,
         limit: usize,
@@ -343,14 +345,28 @@ impl Store {
             let mut statement =
                 connection.prepare_cached("SELECT id FROM outbox ORDER BY number").map_err(sql_error)?;
             let mut rows = statement.query([]).map_err(sql_error)?;
+            let mut in_outbox =
+                connection.prepare_cached("SELECT 1 FROM outbox WHERE id = ?").map_err(sql_error)?;
+            let mut seen = HashSet::new();
             while out.len() < limit
                 && let Some(row) = rows.next().map_err(sql_error)?
             {
                 let id = row.get(0).map(Id).map_err(sql_error)?;
-                if include(connection, id)? {
-                    out.extend(load_verified_row_by_id(connection, &self.keys, id)?);
+                if !include(connection, id)? || !seen.insert(id) {
+                    continue;
                 }
+                let Some(record) = load_verified_row_by_id(connection, &self.keys, id)? else { continue };
+                for &(user, _) in &record.keys {
+                    if seen.insert(user)
+                        && in_outbox.exists([user.0]).map_err(sql_error)?
+                        && include(connection, user)?
+                    {
+                        out.extend(load_verified_row_by_id(connection, &self.keys, user)?);
+                    }
+                }
+                out.push(record);
             }
+            out.truncate(limit);
             Ok(out)
         })
     }

@@ -321,9 +321,27 @@ fn withdrawals_overtake_changes_and_those_overtake_a_resynchronisation() {
         token.destroy(read_write_access(&alice), doomed).unwrap()
     });
 
-    let next = store.list_unreplicated_records(2, |_| true).unwrap();
+    let next = store.list_unreplicated_records(3, |_| true).unwrap();
     assert_eq!(next[0].record.header.kind, RecordKind::Gone);
-    assert!(!all.contains(&next[1].record.header.id));
+    assert_eq!(next[1].record.header.id, alice.user, "the new key needs its owner, whom etcd may lack");
+    assert!(!all.contains(&next[2].record.header.id));
     assert_eq!(store.count_unreplicated_up_to(mark).unwrap(), all.len() as u64);
     assert!(deletion.ends_with(&creation), "a client that waits for the deletion must also get its new key");
+}
+
+#[test]
+fn no_object_is_sent_before_the_user_keys_that_it_needs() {
+    let fixture = TokenFixture::new();
+    let token = found_test_cluster(&fixture);
+    let store = token.store().unwrap();
+    let alice = token.log_in(Role::User, None, b"alice:pw-alice").unwrap();
+    drain_outbox(&token);
+    insert_object(&token, read_write_access(&alice), make_aes_key("queued earlier", true)).unwrap();
+    token.change_password(read_write_access(&alice), b"pw-alice", b"a new password", true).unwrap();
+    let queue = store.list_unreplicated_records(100, |_| true).unwrap();
+    let user = queue.iter().position(|row| row.record.header.id == alice.user).unwrap();
+    let object = queue.iter().position(|row| !row.keys.is_empty()).unwrap();
+    assert!(user < object);
+    assert_eq!(queue.len() as u64, store.count_unreplicated().unwrap());
+    assert_eq!(store.list_unreplicated_records(user + 1, |_| true).unwrap(), queue[..=user]);
 }
