@@ -7,7 +7,7 @@ use crate::configuration::DropInConfig;
 use crate::directory::{self, DraftDirectory, OLD_TOKEN_FILE, read_serial};
 use crate::reader::{ObjectFile, OldToken};
 use cryptoki_sys::*;
-use rustix::fs::{CWD, Mode, OFlags, XattrFlags, fremovexattr, fsetxattr, getxattr, openat};
+use rustix::fs::{CWD, Mode, OFlags, XattrFlags, fgetxattr, fremovexattr, fsetxattr, openat};
 use rustix::io::Errno;
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -129,14 +129,14 @@ impl<'a> TokenConversion<'a> {
     fn copy_access(&self) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let directory = File::from(openat(CWD, &self.draft.path, flags, Mode::empty())?);
-        let old_file = self.old.directory.join(OLD_TOKEN_FILE);
+        let old_file = File::open(self.old.directory.join(OLD_TOKEN_FILE))?;
         for entry in fs::read_dir(&self.draft.path)? {
             copy_owner_and_mode(
                 &old_file,
                 &openat(&directory, entry?.file_name(), flags, Mode::empty())?.into(),
             )?;
         }
-        copy_owner_and_mode(&self.old.directory, &directory)
+        copy_owner_and_mode(&File::open(&self.old.directory)?, &directory)
     }
 }
 
@@ -193,24 +193,24 @@ fn store_objects(
     Ok(())
 }
 
-fn copy_owner_and_mode(path: &Path, to: &File) -> io::Result<()> {
-    let from = path.metadata()?;
+fn copy_owner_and_mode(source: &File, to: &File) -> io::Result<()> {
+    let from = source.metadata()?;
     // Another owner does no harm where the group, or everybody, may write.
     fchown(to, Some(from.uid()), Some(from.gid())).or_else(|error| match from.mode() & 0o022 {
         0o022 => Ok(()),
         0o020 => fchown(to, None, Some(from.gid())),
         _ => Err(error),
     })?;
-    copy_acl(path, to)?;
+    copy_acl(source, to)?;
     to.set_permissions(from.permissions())
 }
 
 /// With an ACL, the mode's group bits are its mask, so the same mode with another ACL would admit other accounts.
-fn copy_acl(from: &Path, to: &File) -> io::Result<()> {
+fn copy_acl(from: &File, to: &File) -> io::Result<()> {
     const NAME: &str = "system.posix_acl_access";
     const MAX_LENGTH: usize = 64 << 10;
     let mut acl = vec![0; MAX_LENGTH];
-    match getxattr(from, NAME, &mut acl[..]) {
+    match fgetxattr(from, NAME, &mut acl[..]) {
         Ok(length) => Ok(fsetxattr(to, NAME, &acl[..length], XattrFlags::empty())?),
         Err(Errno::NODATA | Errno::NOTSUP) => match fremovexattr(to, NAME) {
             Err(Errno::NODATA | Errno::NOTSUP) => Ok(()),
@@ -248,10 +248,10 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
             File::from(openat(CWD, entry.path(), OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
         let mut copy = File::create_new(to.join(entry.file_name()))?;
         io::copy(&mut source, &mut copy)?;
-        copy_owner_and_mode(&entry.path(), &copy)?;
+        copy_owner_and_mode(&source, &copy)?;
         copy.sync_all()?;
     }
     let directory = File::open(to)?;
-    copy_owner_and_mode(from, &directory)?;
+    copy_owner_and_mode(&File::open(from)?, &directory)?;
     directory.sync_all().and_then(|()| sync_parent_directory(to))
 }
