@@ -52,6 +52,11 @@ pub(super) fn download_backup(
             "The backup is complete, but the host may not have recorded it as its last one: {reason}."
         ));
     }
+    if context.session()?.hosts().is_ok_and(|host| host.is_partitioned) {
+        queue_notice(
+            "Warning: the host is stale, so its backup may lack changes made on other hosts.".into(),
+        );
+    }
     context.name_answering_host()?;
     Ok(describe_new_backup(&path, &header, bytes, records).append_line(NEXT_STEP))
 }

@@ -347,7 +347,8 @@ fn merged(restored: RestoreOutcome) -> Output {
         ),
         (
             left_out,
-            "were skipped: officers, users whose name is taken, or objects that no user here could decrypt.",
+            "were skipped: officers, users whose name is taken, a clone's changes to closed keys, or objects that no \
+             user here could decrypt.",
         ),
         (removed, "that the backup records as destroyed were also removed here."),
     ];
@@ -460,14 +461,18 @@ pub(crate) fn format_notice_lines(notices: &RestoreNotices) -> Vec<Hint> {
         ).into());
     }
     for name in locked {
-        lines.push(hint!("{name} stays locked. The password restored from the backup may have been stolen: replace it with \
+        lines.push(hint!("{name} stays locked. The password or second factor from the backup may have been stolen: replace it with \
          `strongroom user set-password {name}`, or keep it with `strongroom user unlock {name}`.", name));
     }
     for name in unlocked {
-        lines.push(format!(
-            "Warning: {name} was locked after the backup, and can log in with the password of that time again. It may \
+        lines.push(
+            format!(
+                "Warning: {name} was locked after the backup, or got a new second factor, and can log in \
+             with the password of that time again. It may \
              have been stolen: change it now."
-        ).into());
+            )
+            .into(),
+        );
     }
     lines.extend(
         unreadable.iter().map(|id| Hint::parse(&strongroom_token::describe_unreadable_restrictions(id))),

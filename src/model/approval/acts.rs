@@ -82,7 +82,8 @@ acts! {
     BACKUP_CREATE = "backup-create", ["backup create"],
         "Make a backup, which gives the whole token to whoever can decrypt it", ["recipient"];
     BACKUP_RESTORE = "backup-restore", ["backup restore"],
-        "Restore from a backup", ["what", "backup", "options", "closed key destroyed", "closed key rolled back"];
+        "Restore from a backup",
+        ["what", "backup", "options", "closed key destroyed", "closed key rolled back", "closed key changed"];
     BACKUP_SCHEDULE = "backup-schedule", ["backup schedule"],
         "Schedule backups; from then on, backups for these recovery keys need no approval",
         ["recipient", "every", "kept for", "directory"];

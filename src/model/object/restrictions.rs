@@ -13,6 +13,7 @@
 
 mod encoding;
 mod history;
+mod imports;
 mod legacy_attributes;
 mod owners;
 #[cfg(test)]

@@ -10,6 +10,7 @@ use crate::objects::sharing::remove_user_objects;
 use crate::policy::Operation;
 use crate::records::client;
 use crate::records::login::check_login_valid;
+use crate::records::marks::Mark;
 use crate::records::second_factor::FactorVerifier;
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::{ReadUsers, User, build_no_such_user_error};
@@ -118,6 +119,9 @@ impl Token {
             let mut user = user.ok_or(Error::PinIncorrect)?;
             if second_factor.is_some() {
                 raise_formats(change)?;
+            }
+            if second_factor.map(|new| new.key) != user.kdf_params.second_factor.map(|old| old.key) {
+                Mark::SecondFactor(login.user).switch(change, second_factor.is_some())?;
             }
             login.earlier.update(user.earlier_keys.clone());
             // In a cluster, the user may have different keys on another host. Objects encrypted for those keys can be

@@ -205,22 +205,27 @@ impl ActiveVersions {
     /// Returns the other versions of the key that must be restored along with the versions in `restored`, because they
     /// become active or pending again. Call [`Self::set_backup_versions`] first.
     pub(crate) fn find_dependent_versions(&self, series: Id, restored: &BTreeSet<Id>) -> Vec<Id> {
-        let Some(before) = self.before.get(&series) else { return Vec::new() };
-        let key = self.build_comparison(
-            series,
-            before,
-            self.backup_versions.get(&series).cloned().unwrap_or_default(),
-        );
-        let is_same = before.active.map(|one| one.id) == key.backup.active.map(|one| one.id);
-        if is_same || !key.should_revert_to_backup(restored, |id| before.versions.contains_key(&id)) {
-            return Vec::new();
-        }
-        let is_needed = |id: &Id| before.versions.contains_key(id) && !restored.contains(id);
+        let Some(key) = self.find_change(series, restored) else { return Vec::new() };
+        let is_needed = |id: &Id| key.before.versions.contains_key(id) && !restored.contains(id);
         key.backup
             .unretired_versions()
             .filter(|id| key.is_active_or_pending(&key.backup, *id))
             .filter(is_needed)
             .collect()
+    }
+
+    /// Returns whether restoring these versions makes another one active.
+    pub(crate) fn would_change(&self, series: Id, restored: &BTreeSet<Id>) -> bool {
+        self.find_change(series, restored).is_some()
+    }
+
+    fn find_change(&self, series: Id, restored: &BTreeSet<Id>) -> Option<RotationStateComparison<'_>> {
+        let before = self.before.get(&series)?;
+        let versions = self.backup_versions.get(&series).cloned().unwrap_or_default();
+        let key = self.build_comparison(series, before, versions);
+        let is_same = before.active.map(|one| one.id) == key.backup.active.map(|one| one.id);
+        (!is_same && key.should_revert_to_backup(restored, |id| before.versions.contains_key(&id)))
+            .then_some(key)
     }
 
     fn build_comparison<'s>(

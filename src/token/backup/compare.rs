@@ -1,12 +1,16 @@
-//! Detects whether restoring a backup would lose changes, by comparing its audit log with the current token's. Every
-//! change to a token is in the audit log.
+//! Detects whether restoring a backup would lose changes, by comparing its audit log with the current token's. A
+//! member's log lacks the changes of other members, so its records are compared too.
 
 use super::contents::BackupReadState;
+use super::notices::is_user_object;
 use crate::audit::{AuditEntry, AuditTip, Event, hash_line};
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use strongroom_base::error::Result;
 use strongroom_base::format::hex;
-use strongroom_store::{AuditLine, ExportedRow, Store, WriteTransaction};
+use strongroom_model::Id;
+use strongroom_store::{
+    AuditLine, ExportedRow, ReadRecords, RecordHeader, RecordKind, Store, WriteTransaction,
+};
 
 /// Number of entries of the current log to read at a time.
 const LOG_BATCH_SIZE: usize = 1000;
@@ -213,5 +217,45 @@ impl LogComparison {
              ({event})",
             self.changes
         ))
+    }
+}
+
+/// The headers of a backup's records.
+#[derive(Default)]
+pub(super) struct RecordComparator(HashMap<Id, RecordHeader>);
+
+impl RecordComparator {
+    pub(super) fn process_row(&mut self, row: &ExportedRow) {
+        if let ExportedRow::Record(row) = row {
+            self.0.insert(row.record.header.id, row.record.header);
+        }
+    }
+
+    /// Returns a message if users or objects were created, changed or deleted after the backup.
+    pub(super) fn reason_to_require_force(&self, records: &impl ReadRecords) -> Result<Option<String>> {
+        let mut newer = Vec::new();
+        for kind in [RecordKind::User, RecordKind::Object, RecordKind::Gone] {
+            newer.extend(records.list(kind)?.into_iter().filter(|header| self.is_newer(header)));
+        }
+        Ok(newer.first().map(|first| {
+            format!(
+                "the token is newer than this backup: users and objects whose changes the restore would discard: {}, \
+                 such as {}",
+                newer.len(),
+                first.id
+            )
+        }))
+    }
+
+    fn is_newer(&self, present: &RecordHeader) -> bool {
+        let is_user = |header: &RecordHeader| header.content_kind() == RecordKind::User;
+        let rank = |header: &RecordHeader| {
+            // A failed login raises a user's version.
+            let version = if is_user(header) { 0 } else { header.version };
+            (header.restore_count(), header.kind == RecordKind::Gone, header.strictness(), version)
+        };
+        let then = self.0.get(&present.id);
+        then.into_iter().chain([present]).any(|header| is_user(header) || is_user_object(header))
+            && Some(rank(present)) > then.map(rank)
     }
 }

@@ -320,6 +320,9 @@ impl Token {
         now: SystemTime,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<WrittenBackup> {
+        if let Some(reason) = self.freshness().stale_reason {
+            log::warn!("this host is stale, so its backup may lack changes made on other hosts: {reason}");
+        }
         // Wrap the backup key before starting to read the token, because deriving a key from a passphrase is slow.
         let backup_key = Secret::random(32)?;
         let slot = |recipient| wrap_backup_key(recipient, self.config.kdf, store.token_id(), &backup_key);

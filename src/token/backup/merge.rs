@@ -13,7 +13,7 @@ use super::partial::is_awaiting_quorum;
 use super::restore::{MergeCounts, RestoreOutcome, build_restore_act, build_restore_audit_entry};
 use super::survivors::{RestoreInputs, RestorePath};
 use super::two_person;
-use crate::approvals::{Authority, is_registry_record};
+use crate::approvals::is_registry_record;
 use crate::audit::hash_line;
 use crate::audit_log::WriteAuditLog;
 use crate::backup::restore::BackupInput;
@@ -22,6 +22,7 @@ use crate::policy::Operation;
 use crate::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
 use crate::records::client;
 use crate::records::login::check_login_valid;
+use crate::records::object::{is_version_of, list_index_scopes, load_version_headers};
 use crate::records::user::ReadUsers;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
@@ -48,6 +49,11 @@ struct MergePlan<'a> {
     include_unknown: bool,
     /// The ids and hashes of the records to restore. The second pass checks that it reads records with the same hashes.
     selected: HashMap<Id, [u8; 32]>,
+    /// The selected records that are tombstones.
+    deletions: BTreeSet<Id>,
+    /// The first version of each closed key.
+    closed_series: BTreeSet<Id>,
+    index_scopes: Vec<Id>,
     merged: MergeCounts,
     /// Records that an earlier merge stored locally, but that have not been replicated yet.
     unreplicated: Vec<Id>,
@@ -61,6 +67,9 @@ impl<'a> MergePlan<'a> {
             members: store.list_present_and_removed_members()?.into_iter().collect(),
             include_unknown,
             selected: HashMap::new(),
+            deletions: BTreeSet::new(),
+            closed_series: two_person::list_closed_series(store)?,
+            index_scopes: list_index_scopes(store)?,
             merged: MergeCounts::default(),
             unreplicated: Vec::new(),
             skipped: 0,
@@ -83,13 +92,14 @@ impl<'a> MergePlan<'a> {
         if is_registry_record(&header) && !self.members.contains(&header.author) && !self.include_unknown {
             return Ok(());
         }
-        if is_registry_record(&header)
-            || header.kind == RecordKind::Object && restrictions::is_restrictions_record(header.id)
-        {
+        if is_registry_record(&header) {
             if local.as_ref() != Some(&resealed) {
-                self.selected.insert(header.id, hash_line(&row.encode()));
+                self.select(row);
             }
             return Ok(());
+        }
+        if header.kind == RecordKind::Object && restrictions::is_restrictions_record(header.id) {
+            return self.process_restrictions(row);
         }
         match reason_to_skip(local.as_ref(), &resealed) {
             Some(ImportOutcome::Unchanged) => {
@@ -105,7 +115,29 @@ impl<'a> MergePlan<'a> {
                 self.merged.unknown += 1
             }
             None if !self.may_restore(read_state, row)? => self.skipped += 1,
-            None => drop(self.selected.insert(header.id, hash_line(&row.encode()))),
+            None => self.select(row),
+        }
+        Ok(())
+    }
+
+    fn select(&mut self, row: &RecordRow) {
+        let RecordHeader { id, kind, .. } = row.record.header;
+        self.selected.insert(id, hash_line(&row.encode()));
+        self.deletions.extend((kind == RecordKind::Gone).then_some(id));
+    }
+
+    /// Restrictions follow their key. Where a clone's changes to it are skipped, they would retire it in favour of a
+    /// version that the cluster lacks.
+    fn process_restrictions(&mut self, row: &RecordRow) -> Result<()> {
+        let Some(series) = restrictions::find_changed_key(self.store, row)? else { return Ok(()) };
+        let is_foreign = !self.members.contains(&row.record.header.author)
+            && !load_version_headers(self.store, &self.index_scopes, series)?.is_empty();
+        if is_foreign && !self.include_unknown {
+            self.merged.unknown += 1;
+        } else if is_foreign && self.closed_series.contains(&series) {
+            self.skipped += 1;
+        } else {
+            self.select(row);
         }
         Ok(())
     }
@@ -115,7 +147,10 @@ impl<'a> MergePlan<'a> {
     fn may_restore(&self, read_state: &BackupReadState, row: &RecordRow) -> Result<bool> {
         let RecordHeader { id, author, .. } = row.record.header;
         let written_by_member = self.members.contains(&author);
-        if two_person::would_harm_closed_key(self.store, row, written_by_member)? {
+        if two_person::would_harm_closed_key(self.store, row, written_by_member)?
+            || !written_by_member
+                && self.closed_series.iter().any(|first| is_version_of(self.store, row, *first))
+        {
             return Ok(false);
         }
         match row.record.header.content_kind() {
@@ -146,6 +181,8 @@ struct MergeWriter<'a> {
     restore: RestoreInputs<'a>,
     /// The act whose approval the first batch spends.
     act: Option<Act>,
+    deletions: BTreeSet<Id>,
+    members: BTreeSet<Id>,
     batch: Vec<RecordRow>,
     restored: RestoreOutcome,
 }
@@ -165,7 +202,7 @@ impl Token {
         let process_row =
             &mut |read_state: &BackupReadState, row: &ExportedRow| plan.process_row(read_state, row);
         let contents = self.read_backup_of_this_token(&store, path, secrets, progress, process_row)?;
-        let MergePlan { selected, merged, unreplicated, skipped, .. } = plan;
+        let MergePlan { selected, deletions, members, merged, unreplicated, skipped, .. } = plan;
         let mut writer = MergeWriter {
             token: self,
             store: &store,
@@ -176,6 +213,8 @@ impl Token {
                 &contents.header,
                 &[("--merge", true), ("--with-unknown", include_unknown)],
             )),
+            deletions,
+            members,
             batch: Vec::new(),
             restored: RestoreOutcome { merged, skipped, ..RestoreOutcome::default() },
         };
@@ -232,9 +271,7 @@ impl MergeWriter<'_> {
                 }
                 two_person::raise_formats_for(change, &self.restore.contents.header)?;
                 if let Some(act) = &act {
-                    closed::record_original_hosts(change)?;
-                    let authority = Authority::officers(change)?;
-                    self.token.require_approval(change, Some(self.officer), &authority, act)?;
+                    self.require_approval(change, act.clone())?;
                 }
                 let mut audit_entry = build_restore_audit_entry(
                     "merge",
@@ -250,6 +287,9 @@ impl MergeWriter<'_> {
                         written.insert(row.record.header.id);
                         audit_entry = audit_entry.object(row.record.header.id);
                     }
+                }
+                if last {
+                    written.extend(self.inherit_account_restrictions(change)?);
                 }
                 survivors.reapply(change, &|id| written.contains(&id), &mut restored)?;
                 audit_entry = audit_entry.detail("users", restored.users - before.users);
@@ -270,6 +310,33 @@ impl MergeWriter<'_> {
         Ok(())
     }
 
+    fn require_approval(&self, change: &mut WriteTransaction<'_>, act: Act) -> Result<()> {
+        let mut destroyed = closed::closed_keys(change)?;
+        destroyed.retain(|key| {
+            let RecordHeader { id, owner, .. } = key.record.header;
+            self.deletions.contains(&id) || self.deletions.contains(&owner)
+        });
+        self.token.require_restore_approval(change, self.officer, act, destroyed, &[], Vec::new()).map(drop)
+    }
+
+    /// Takes the locks and second factors that the cluster has missed, although its records of those users are newer.
+    /// Returns the users whom this locks.
+    fn inherit_account_restrictions(&self, change: &mut WriteTransaction<'_>) -> Result<Vec<Id>> {
+        let mut locked = Vec::new();
+        let accounts = self.restore.contents.accounts.values();
+        for other in accounts.filter(|user| self.members.contains(&user.header.author)) {
+            let Some(mut user) = change.user(other.header.id)? else { continue };
+            let before = (user.is_locked_by_officer(), user.kdf_params.second_factor);
+            user.inherit_lock(other);
+            user.inherit_second_factor(other);
+            if before != (user.is_locked_by_officer(), user.kdf_params.second_factor) {
+                user.save(change)?;
+                locked.extend(user.is_locked_by_officer().then_some(user.header.id));
+            }
+        }
+        Ok(locked)
+    }
+
     /// Stores one record from the backup. Returns false if it was skipped, for example because the cluster's copy
     /// changed after the merge was planned.
     fn write_record(
@@ -280,7 +347,7 @@ impl MergeWriter<'_> {
     ) -> Result<bool> {
         let (kind, id) = (row.record.header.content_kind(), row.record.header.id);
         if kind == RecordKind::Object && restrictions::is_restrictions_record(id) {
-            return restrictions::merge(change, row);
+            return restrictions::merge_stricter(change, row);
         }
         let local = change.full_record(id)?;
         if is_registry_record(&row.record.header) {

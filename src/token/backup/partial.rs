@@ -145,10 +145,11 @@ impl Token {
             let act = build_restore_act(&what, &user_records.contents.header, &[("--force", force)]);
             two_person::raise_formats_for(change, &user_records.contents.header)?;
             let keys = closed::closed_keys_of(change, id)?;
-            self.require_restore_approval(change, officer, act, keys, &user_records.objects)?;
+            self.require_restore_approval(change, officer, act, keys, &user_records.objects, Vec::new())?;
             let survivors = restore.capture(change)?;
             let removed = if present { remove_user_objects(change, id)? } else { Vec::new() };
-            restrictions::merge_for_keys(change, &user_records.restriction_rows, user_records.objects.iter())?;
+            let UserRecords { restriction_rows, objects, .. } = &user_records;
+            restrictions::merge_for_keys(change, restriction_rows, objects.iter(), restrictions::merge)?;
             let origin = ImportSource::Backup(&user_records.contents.accounts);
             let mut importer = RecordImporter::new(change, officer, origin)?;
             if let ImportOutcome::Rejected(_) = importer.import(change, row, true)? {

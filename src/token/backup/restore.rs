@@ -4,7 +4,7 @@
 //! backup's log replaces it only if nothing but logins and restores would be lost. That happens when the token was
 //! previously rolled back to an older file copy or an older backup.
 
-use super::compare::LogComparator;
+use super::compare::{LogComparator, RecordComparator};
 use super::contents::{self, BackupContents};
 use super::details::RestoreDetails;
 use super::notices::{self, RestoreNotices};
@@ -253,12 +253,14 @@ impl Token {
         let mut comparator = LogComparator::new(&store)?;
         let mut distrusted = DistrustedObjects::read(&store)?;
         let mut closed_keys = Vec::new();
+        let mut records = (cluster == ClusterRestoreMode::New && !force).then(RecordComparator::default);
         let on_row = &mut |read_state: &contents::BackupReadState, row: &ExportedRow| {
             if let ExportedRow::Record(row) = row
                 && closed::is_closed(&*store, row)
             {
                 closed_keys.push(row.clone());
             }
+            records.iter_mut().for_each(|records| records.process_row(row));
             distrusted.process_row(&store, read_state, row)?;
             comparator.process_row(read_state, row)
         };
@@ -300,12 +302,18 @@ impl Token {
             if !comparison.is_still_valid(change)? {
                 return Ok(None);
             }
+            if let Some(records) = records.filter(|_| member)
+                && let Some(reason) = records.reason_to_require_force(change)?
+            {
+                return Err(Error::ActionProhibited.because(reason));
+            }
             let audit_entry =
                 audit_entry.detail("over_sequence", tip.sequence).detail("over_hash", hex(&tip.hash));
             let keys = closed::closed_keys(change)?;
             // Leave the cluster first: otherwise removing the records would destroy them on every member.
             change.leave_cluster()?;
-            let approved = self.require_restore_approval(change, officer, act, keys, &closed_keys)?;
+            let approved =
+                self.require_restore_approval(change, officer, act, keys, &closed_keys, Vec::new())?;
             closed_keys
                 .iter()
                 .try_for_each(|key| closed::record_restored_hosts(change, key.record.header.id))?;

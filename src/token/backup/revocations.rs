@@ -119,7 +119,7 @@ pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -
 
 /// The users whom an officer locked after the backup was made, and never explicitly unlocked. A
 /// restore brings back the password that the officer wanted to block. So these users must be locked again, even if a
-/// password reset or a deletion has ended the lock since.
+/// password reset or a deletion has ended the lock since. So must those whose newer second factor the restore undoes.
 pub(super) struct UsersLockedSinceBackup {
     users: BTreeSet<Id>,
     /// Those who were unlocked since, perhaps with another password than the backup's.
@@ -135,6 +135,10 @@ impl UsersLockedSinceBackup {
         for (id, then) in &backup.accounts {
             let mark = Mark::Lock(*id);
             let present = store.salvage_user(*id);
+            if undoes_second_factor(store, backup, then, present.as_ref())? {
+                users.insert(*id);
+                continue;
+            }
             let is_on = mark.is_on(store)?;
             if !is_on && present.as_ref().is_some_and(|now| now.kdf_params == then.kdf_params) {
                 continue;
@@ -187,6 +191,24 @@ impl UsersLockedSinceBackup {
         }
         Ok(unlocked)
     }
+}
+
+/// Returns whether restoring `then` brings back a replaced second factor, or none although the user still wants one.
+/// `SecondFactors::reapply` cannot help: the old factor is part of the password's key, or the new one is gone.
+fn undoes_second_factor(
+    store: &impl ReadRecords,
+    backup: &BackupContents,
+    then: &User,
+    present: Option<&User>,
+) -> Result<bool> {
+    if let Some(now) = present
+        && let Some(new) = now.kdf_params.second_factor
+    {
+        let is_replaced = then.kdf_params.second_factor.is_some_and(|old| old.key != new.key);
+        return Ok(is_replaced && now.second_factor_changes >= then.second_factor_changes);
+    }
+    let mark = Mark::SecondFactor(then.header.id);
+    Ok(mark.is_on(store)? && mark.read(store)? > mark.find_in(&backup.logout_counters))
 }
 
 /// Raises an existing token's logout counters to those of a backup, so that logins that were ended stay invalid. It takes

@@ -141,9 +141,15 @@ fn backup_schedule<'a>(before: &WriteTransaction<'_>, _: &'a RestoreInputs<'a>) 
         if change.token_field(BACKUP_SCHEDULE_FIELD_TAG)? == schedule {
             return Ok(());
         }
-        log::warn!(
-            "the backup has another schedule, which was not restored: `strongroom backup schedule show` has the present one"
-        );
+        if schedule.is_empty() {
+            log::warn!(
+                "the backup's schedule was not restored, and this token has none: run `strongroom backup schedule`"
+            );
+        } else {
+            log::warn!(
+                "the backup's schedule was not restored: `strongroom backup schedule show` has the present one"
+            );
+        }
         change.set_token_field(
             BACKUP_SCHEDULE_FIELD_TAG,
             (!schedule.is_empty()).then_some(Value::Bytes(schedule)),

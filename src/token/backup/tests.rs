@@ -10,6 +10,7 @@ mod older_builds;
 mod resets;
 mod restores;
 mod schedules;
+mod second_factors;
 mod undecodable_records;
 mod unreadable_restrictions;
 

@@ -2,12 +2,16 @@
 
 use crate::approvals::{Approved, Authority, Registry};
 use crate::objects::closed;
+use crate::objects::restrictions::list_restricted_key_ids;
 use crate::records::REGISTRY_ID;
 use crate::records::marks::Mark;
+use crate::records::object::is_version_of;
 use crate::replica::formats;
 use crate::{Login, Token};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
 use strongroom_model::approval::Act;
 use strongroom_model::backup::{BackupFormat, BackupHeader};
 use strongroom_store::{ReadRecords, Record, RecordKind, RecordRow, WriteTransaction};
@@ -56,7 +60,8 @@ pub(super) fn keep_registry(change: &mut WriteTransaction<'_>, before: Option<&R
 
 impl Token {
     /// Spends the approval for a restore that removes the records `present`, and stores those `in_backup`. It needs the
-    /// officers' quorum, and the approvers of each closed key that is not restored unchanged.
+    /// officers' quorum, and the approvers of each closed key that is not restored unchanged. The restore may also
+    /// retire or restrict the versions in `changed`.
     ///
     /// Fails with `ActionProhibited` if it lacks approval, or a closed key would get earlier approvers again.
     pub(super) fn require_restore_approval(
@@ -66,6 +71,7 @@ impl Token {
         mut act: Act,
         present: Vec<RecordRow>,
         in_backup: &[RecordRow],
+        changed: Vec<RecordRow>,
     ) -> Result<Option<Approved>> {
         for row in in_backup.iter().filter(|row| closed::is_closed(change, row)) {
             check_has_last_approvers(change, row)?;
@@ -80,6 +86,12 @@ impl Token {
                 None => act.with("closed key destroyed", id),
             };
             affected.push(key);
+        }
+        for key in changed {
+            if closed::is_closed(change, &key) && !affected.contains(&key) {
+                act = act.with("closed key changed", key.record.header.id);
+                affected.push(key);
+            }
         }
         affected.iter().try_for_each(|key| closed::record_generation(change, &key.record.header))?;
         let authority = closed::with_approvers_of(change, Authority::officers(change)?, &affected)?;
@@ -112,8 +124,17 @@ fn has_earlier_approvers(row: &RecordRow, key: &RecordRow) -> bool {
     closed::generation(&row.record.header) < closed::generation(&key.record.header)
 }
 
+/// Returns the id of the first version of each closed key.
+pub(super) fn list_closed_series(records: &impl ReadRecords) -> Result<BTreeSet<Id>> {
+    let keys = closed::closed_keys(records)?;
+    let mut series = if keys.is_empty() { Vec::new() } else { list_restricted_key_ids(records)? };
+    series.retain(|first| keys.iter().any(|key| is_version_of(records, key, *first)));
+    Ok(series.into_iter().chain(keys.iter().map(|key| key.record.header.id)).collect())
+}
+
 /// Returns whether a merge must skip this record because it would harm a closed key. What a member of the cluster wrote
-/// had the approval that it needed, but what a clone wrote had none for this token.
+/// had the approval that it needed, but what a clone wrote had none for this token. Only a deletion needs approval again,
+/// because `emergency destroy-key` needs none.
 pub(super) fn would_harm_closed_key(
     records: &impl ReadRecords,
     row: &RecordRow,

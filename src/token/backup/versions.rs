@@ -15,7 +15,7 @@ use crate::objects::restrictions;
 use crate::policy::Operation;
 use crate::record_import::{Decryptability, ImportSource, RecordImporter};
 use crate::records::login::check_login_valid;
-use crate::records::object::{record_owner, series_term};
+use crate::records::object::{list_index_scopes, load_version_headers, record_owner, series_term};
 use crate::records::user::ReadUsers;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
@@ -23,6 +23,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_model::approval::Act;
 use strongroom_store::{
     BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, WriteTransaction,
 };
@@ -152,15 +153,7 @@ impl Token {
         };
         let act = build_restore_act(&what, &contents.header, &[("--force", force)]);
         let written = self.write_act(&store, WriteDurability::AsConfigured, |change| {
-            restored = versions.restore(
-                change,
-                officer,
-                BackupInput { path, secrets },
-                force,
-                |change, replaced, in_backup| {
-                    self.require_restore_approval(change, officer, act, replaced, in_backup).map(drop)
-                },
-            )?;
+            restored = versions.restore(self, change, officer, BackupInput { path, secrets }, force, act)?;
             Ok(())
         });
         restored.merged.pending = is_awaiting_quorum(written)?;
@@ -186,11 +179,12 @@ struct KeyRestore<'a> {
 impl KeyRestore<'_> {
     fn restore(
         &self,
+        token: &Token,
         change: &mut WriteTransaction<'_>,
         officer: &Arc<Login>,
         from: BackupInput<'_>,
         force: bool,
-        require_approval: impl FnOnce(&mut WriteTransaction<'_>, Vec<RecordRow>, &[RecordRow]) -> Result<()>,
+        act: Act,
     ) -> Result<RestoreOutcome> {
         check_login_valid(change, officer)?;
         let named = self.rows.iter().find(|row| row.record.header.id == self.id);
@@ -203,16 +197,24 @@ impl KeyRestore<'_> {
             key: Some((self.series, &self.rows)),
             ..RestoreInputs::new(RestorePath::Key, from, self.contents)
         };
-        for id in restore.read_active_versions(change)?.find_dependent_versions(self.series, &ids) {
+        let active_versions = restore.read_active_versions(change)?;
+        for id in active_versions.find_dependent_versions(self.series, &ids) {
             let present = change.load(RecordKind::Object, id)?;
             ids.extend(present.filter(|record| record.header.owner == owner).map(|_| id));
         }
         two_person::raise_formats_for(change, &self.contents.header)?;
         let present = self.load_present_versions(change, &ids)?;
         let in_backup = self.rows.iter().filter(|row| ids.contains(&row.record.header.id));
-        require_approval(change, present, &in_backup.cloned().collect::<Vec<_>>())?;
+        let in_backup: Vec<_> = in_backup.cloned().collect();
+        let changed = self.load_changed_versions(change, active_versions.would_change(self.series, &ids))?;
+        token.require_restore_approval(change, officer, act, present, &in_backup, changed)?;
         let survivors = restore.capture(change)?;
-        restrictions::merge_for_keys(change, &self.restriction_rows, self.rows.iter())?;
+        restrictions::merge_for_keys(
+            change,
+            &self.restriction_rows,
+            self.rows.iter(),
+            restrictions::merge_stricter,
+        )?;
         let origin = ImportSource::Backup(&self.contents.accounts);
         let mut importer = RecordImporter::new(change, officer, origin)?;
         let decryptability = match owner {
@@ -256,6 +258,18 @@ impl KeyRestore<'_> {
     ) -> Result<Vec<RecordRow>> {
         let restored = self.rows.iter().map(|row| row.record.header.id).filter(|id| ids.contains(id));
         restored.filter_map(|id| change.full_record(id).transpose()).collect()
+    }
+
+    /// Returns the key's present versions, if the restore changes the active one or brings new restrictions.
+    fn load_changed_versions(&self, change: &WriteTransaction<'_>, rotates: bool) -> Result<Vec<RecordRow>> {
+        let id = restrictions::restrictions_record_id(self.series);
+        let row = self.restriction_rows.iter().find(|row| row.record.header.id == id);
+        let restricts = row.map_or(Ok(None), |row| restrictions::find_changed_key(change, row))?.is_some();
+        if !rotates && !restricts {
+            return Ok(Vec::new());
+        }
+        let headers = load_version_headers(change, &list_index_scopes(change)?, self.series)?;
+        headers.iter().filter_map(|header| change.full_record(header.id).transpose()).collect()
     }
 
     fn selected_rows(&self) -> impl Iterator<Item = &RecordRow> {

@@ -174,7 +174,10 @@ impl Token {
             self.audit_export(&transfer, ids, new.iter().map(|copied| note(Event::ReplicatedOut, copied)))?;
             to.write(&transfer.destination.store, WriteDurability::AsConfigured, |change| {
                 check_login_valid(change, transfer.destination.login)?;
-                restrictions::merge_for_keys(change, &restriction_rows, copies.iter().map(|copied| &copied.row))?;
+                let is_owner = transfer.destination.login.role == Role::User;
+                let merge = if is_owner { restrictions::merge } else { restrictions::merge_stricter };
+                let keys = copies.iter().map(|copied| &copied.row);
+                restrictions::merge_for_keys(change, &restriction_rows, keys, merge)?;
                 let mut importer =
                     RecordImporter::new(change, transfer.destination.login, ImportSource::Clone(&users, None))?;
                 for copied in &new {

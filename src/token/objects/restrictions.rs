@@ -49,7 +49,7 @@ fn compute_id_suffix(start: [u8; SHARED_ID_PREFIX_LENGTH]) -> [u8; 4] {
 }
 
 /// Returns the id of a key's restrictions record. `series` is the id of the key's first version.
-pub(super) fn restrictions_record_id(series: Id) -> Id {
+pub(crate) fn restrictions_record_id(series: Id) -> Id {
     let mut id = series;
     if let Some(start) = series.0.first_chunk() {
         id.0[SHARED_ID_PREFIX_LENGTH..].copy_from_slice(&compute_id_suffix(*start));
@@ -320,6 +320,28 @@ pub(crate) fn merge(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Res
     Ok(true)
 }
 
+/// Like [`merge`], but lifts nothing. An officer can reset the owner's password in a copy of the token, and lift
+/// restrictions there.
+pub(crate) fn merge_stricter(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Result<bool> {
+    let before = RestrictionsRecord::load(change, other.record.header.id)?;
+    let is_changed = merge(change, other)?;
+    if let Some((_, before)) = before.filter(|_| is_changed) {
+        update(change, before.series, |merged, author| {
+            merged.undo_relaxations(author, &before.restrictions)
+        })?;
+    }
+    Ok(is_changed)
+}
+
+/// Returns the id of the key's first version, if merging this record would change its restrictions.
+pub(crate) fn find_changed_key(records: &impl ReadRecords, other: &RecordRow) -> Result<Option<Id>> {
+    let RestrictionsRecord { series, restrictions } = RestrictionsRecord::decrypt(records, &other.record)?;
+    let local = load_for_series(records, series)?.unwrap_or_default();
+    let mut merged = local.clone();
+    merged.merge(&restrictions);
+    Ok((merged != local).then_some(series))
+}
+
 /// Returns the id of the version that the last rotation activated, if one is recorded. `series` is the id of the key's
 /// first version.
 pub(crate) fn active_version(records: &impl ReadRecords, series: Id) -> Result<Option<Id>> {
@@ -408,11 +430,13 @@ pub(crate) fn decrypt_restrictions_by_key(
         .collect()
 }
 
-/// Merges into this token the restrictions records in `others` that apply to any of `keys`.
+/// Merges into this token the restrictions records in `others` that apply to any of `keys`, with [`merge`] or
+/// [`merge_stricter`].
 pub(crate) fn merge_for_keys<'a>(
     change: &mut WriteTransaction<'_>,
     others: &[RecordRow],
     keys: impl Iterator<Item = &'a RecordRow> + Clone,
+    merge: fn(&mut WriteTransaction<'_>, &RecordRow) -> Result<bool>,
 ) -> Result<()> {
     for other in others {
         let first = RestrictionsRecord::decrypt(change, &other.record)?.series;

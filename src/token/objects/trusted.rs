@@ -238,7 +238,17 @@ impl Token {
         }
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, login)?;
-            let record = change.load(RecordKind::Object, id)?.ok_or_else(not_found)?;
+            let note = PendingAuditEntry::of(Event::Modify).object(id).detail("attributes", "CKA_TRUSTED");
+            let note = with_attribute_values(note, &vec![(CKA_TRUSTED, Value::Bool(trusted))]);
+            let Some(record) = change.load(RecordKind::Object, id)? else {
+                // The owner must not be able to keep the copies trusted by deleting the original.
+                if trusted || Mark::TrustedById(id).read(change)? == 0 {
+                    return Err(not_found());
+                }
+                policy::may_access_record(access, Operation::Trust, Id::NONE, true)?;
+                record_trust(change, id, false)?;
+                return change.audit(Some(login), note);
+            };
             let owner = record.header.owner;
             policy::may_access_record(access, Operation::Trust, owner, owner != Id::NONE)?;
             let class = (CKA_CLASS, CKO_SECRET_KEY.to_le_bytes().to_vec());
@@ -253,13 +263,13 @@ impl Token {
                 // An officer cannot decrypt the key, so the approval is for its record as it is now.
                 let authority = Authority::officers(change)?.for_content(&Hash::Sha256.digest(&record.body));
                 self.require_approval(change, Some(login), &authority, &act)?;
+                Mark::TrustedById(id).raise(change, 1)?;
             }
             record_trust(change, id, trusted)?;
             change.remove_term(id, owner, &trust_index_term(!trusted))?;
             change.add_terms(id, owner, &[trust_index_term(trusted)])?;
             change.bump_version(id)?;
-            let note = PendingAuditEntry::of(Event::Modify).object(id).detail("attributes", "CKA_TRUSTED");
-            change.audit(Some(login), with_attribute_values(note, &vec![(CKA_TRUSTED, Value::Bool(trusted))]))
+            change.audit(Some(login), note)
         })?;
         self.lock_handles_for_change().invalidate_restrictions();
         Ok(())

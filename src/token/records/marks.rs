@@ -27,8 +27,12 @@ pub(crate) fn is_mark_record(id: Id) -> bool {
 pub(crate) enum Mark<'a> {
     /// Odd from an officer's lock of this user until `user unlock`, whatever else ends the lock.
     Lock(Id),
+    /// Odd from each new second factor of this user until they turn it off themselves.
+    SecondFactor(Id),
     /// Odd while trust in this object is withdrawn.
     Distrust(Id),
+    /// 1 if an officer has ever trusted this private key, whose copies then obey its `Distrust`.
+    TrustedById(Id),
     /// Odd while trust is withdrawn from the objects with this content fingerprint, which copies share.
     DistrustedContent(&'a [u8; 32]),
     /// How many requests with approvals this host has spent or withdrawn.
@@ -60,7 +64,9 @@ impl Mark<'_> {
     fn subject(self) -> Id {
         let (name, parts): (&str, &[&[u8]]) = match &self {
             Mark::Lock(user) => ("lock", &[&user.0]),
+            Mark::SecondFactor(user) => ("second factor", &[&user.0]),
             Mark::Distrust(object) => ("distrust", &[&object.0]),
+            Mark::TrustedById(key) => ("trusted by id", &[&key.0]),
             Mark::DistrustedContent(fingerprint) => ("distrusted content", &[*fingerprint]),
             Mark::EndedRequests(host) => ("ended requests", &[&host.0]),
             Mark::ApproverRemovals => ("approver removals", &[]),
@@ -123,6 +129,8 @@ mod tests {
         let (one, two) = (Id([1; 16]), Id([2; 16]));
         for (mark, id) in [
             (Mark::Lock(one), "6d61726b8835fe787bcef3c1e6555400"),
+            (Mark::SecondFactor(one), "6d61726bfb54f5331962d3be9c15d30c"),
+            (Mark::TrustedById(one), "6d61726b13010b7ec7f22b61650e0c65"),
             (Mark::Distrust(one), "6d61726b3e3b68fe5ecae6c981598484"),
             (Mark::DistrustedContent(&[2; 32]), "6d61726b9e50b7235cb2fc800cd0fe3e"),
             (Mark::EndedRequests(one), "6d61726bcc2db0b7038c61a5e645d3d5"),

@@ -71,6 +71,26 @@ fn a_trusted_copy_has_at_most_16_ancestors_and_loses_its_trust_with_any_of_them(
     }
 }
 
+#[test]
+fn trust_is_withdrawn_from_copies_by_the_id_of_their_deleted_original() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
+    let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
+    let (access, officer) = (read_write_access(&alice), read_write_access(&officer));
+    let original = insert_object(&token, access, make_wrapping_key("w")).unwrap();
+    let id = token.resolve_handle(access, original).unwrap().0.unwrap().header.id;
+    token.set_key_trust(officer, id, true).unwrap();
+    let (copy, _) = token.copy(access, original, Vec::new()).unwrap();
+    let copy = insert_object(&token, access, copy).unwrap();
+    token.destroy(access, original).unwrap();
+    assert!(token.object(access, copy).unwrap().flag(CKA_TRUSTED));
+    token.set_key_trust(officer, id, false).unwrap();
+    assert!(!token.object(access, copy).unwrap().flag(CKA_TRUSTED));
+    assert!(token.set_key_trust(officer, id, true).is_err());
+    assert!(token.set_key_trust(officer, alice.user, false).is_err(), "no key had this id");
+}
+
 /// Lets the officer grant or withdraw trust in a private key of `owner`.
 fn set_trust(token: &Token, owner: Access<'_>, key: Handle, is_trusted: bool) {
     let id = token.resolve_handle(owner, key).unwrap().0.unwrap().header.id;

@@ -63,8 +63,12 @@ impl Restrictions {
 
     /// Returns the value and the markers of each statement that applies.
     fn effect_on(&self, subject: RestrictionTarget) -> BTreeSet<(Vec<u8>, Vec<RawId>)> {
-        let is_marker = |id: &RawId| [WRITTEN_TO_VERSIONS_MARKER, UNREADABLE_MARKER].contains(id);
         let markers = |one: &RestrictionStatement| one.except.iter().copied().filter(is_marker).collect();
         self.statements_for(subject).map(|one| (one.value.clone(), markers(one))).collect()
     }
+}
+
+/// Returns whether this entry among a statement's exempt versions is no version.
+pub(super) fn is_marker(id: &RawId) -> bool {
+    [WRITTEN_TO_VERSIONS_MARKER, UNREADABLE_MARKER].contains(id)
 }

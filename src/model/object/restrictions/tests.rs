@@ -143,6 +143,40 @@ fn concurrent_rotations_leave_one_active_version() {
 
 proptest! {
     #[test]
+    fn undoing_relaxations_leaves_the_stricter_state_of_each_version(
+        steps in proptest::collection::vec((0..2usize, 0..4usize, 0..4usize, 0..3usize), 0..30),
+    ) {
+        let dates = [Some(*b"20300101"), Some(*b"20310101"), None];
+        let mut hosts = [Restrictions::default(), Restrictions::default()];
+        for (host, action, version, value) in steps {
+            let (by, version) = (author(host as u8), VERSION_IDS.get(version).copied());
+            match action {
+                0 => hosts[host].record_changes(by, &suspension_template(value == 0), version),
+                1 => hosts[host].record_changes(by, &vec![(CKA_END_DATE, Value::Date(dates[value]))], version),
+                2 => hosts[host].record_sharing(by, BOB_USER_ID, value == 0, version),
+                _ => hosts[host] = merge_and_assert_commutative(&hosts[0], &hosts[1]),
+            }
+        }
+        let [before, backup] = hosts;
+        let merged = merge_and_assert_commutative(&before, &backup);
+        let mut after = merged.clone();
+        after.undo_relaxations(author(0), &before);
+        prop_assert_eq!(&merge_and_assert_commutative(&after, &backup), &after);
+        for (number, id) in (1..).zip(VERSION_IDS) {
+            let states = [&before, &merged, &after];
+            let [old, new, kept] = states.map(|state| is_suspended(state, number));
+            prop_assert_eq!(kept, old || new);
+            let [old, new, kept] = states.map(|state| state.is_share_revoked(BOB_USER_ID, id));
+            prop_assert_eq!(kept, old || new);
+            let [old, new, kept] = states.map(|state| match key(state, number).get(CKA_END_DATE) {
+                Some(Value::Date(Some(date))) => *date,
+                _ => *b"99991231",
+            });
+            prop_assert_eq!(kept, old.min(new));
+        }
+    }
+
+    #[test]
     fn merges_converge_and_encoding_round_trips(
         steps in proptest::collection::vec((0..3usize, 0..4usize, 0..3usize, any::<bool>()), 0..40),
     ) {

@@ -448,3 +448,25 @@ fn merge_restores_keys_from_before_password_change() {
     assert_eq!(read_key_value(&token, &log_in_user(&token, "alice"), "early"), TEST_KEY_VALUE);
     assert_intact(&token);
 }
+
+#[test]
+fn merge_takes_a_lost_hosts_lock_despite_newer_passwords() {
+    let (fixture, directory) = (BackupFixture::new(), tempfile::tempdir().unwrap());
+    let token = fixture.token_fixture.open_token();
+    create_cluster(&token);
+    let lost = add_member(&token, &directory);
+    lost.lock_user(read_write_access(&log_in_officer(&lost)), "bob").unwrap();
+    let file = fixture.back_up(&lost);
+    for _ in 0..2 {
+        let bob = log_in_user(&token, "bob");
+        token.change_password(read_write_access(&bob), b"pw-bob", b"pw-bob", true).unwrap();
+    }
+    let merge = || {
+        let options = restore_options_for(ClusterRestoreMode::Merge);
+        fixture.restore_with_options(&token, &file, RestoreScope::Whole, options).unwrap();
+        token.log_in(Role::User, Some("bob"), b"pw-bob").map(drop)
+    };
+    assert_eq!(merge(), Err(Error::PinLocked));
+    token.unlock_user(read_write_access(&log_in_officer(&token)), "bob").unwrap();
+    assert_eq!(merge(), Ok(()), "the lock applies only once");
+}

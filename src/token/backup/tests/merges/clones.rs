@@ -3,6 +3,8 @@
 
 use super::*;
 use crate::backup::restore::BackupInput;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED};
 
 #[test]
 fn clone_backup_restores_over_token_with_same_epoch_number() {
@@ -213,4 +215,62 @@ fn backup_counts_as_own_only_if_made_by_current_cluster_member() {
     assert_eq!(origins(&token), [BackupOrigin::Own, BackupOrigin::Clone]);
     assert_eq!(origins(&second)[1], BackupOrigin::Own);
     assert_ne!(origins(&second)[0], BackupOrigin::Own);
+}
+
+#[test]
+fn officer_imports_no_lifted_restriction_from_a_clone() {
+    let kinds = [CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_AUDIT_USE];
+    let restrict = |token: &Token, is_on: bool| {
+        let alice = log_in_user(token, "alice");
+        let key = token.find(read_write_access(&alice), &label_template("hers")).unwrap()[0];
+        for kind in kinds {
+            token.modify(read_write_access(&alice), key, vec![(kind, Value::Bool(is_on))]).unwrap();
+        }
+    };
+    for route in ["--merge", "--with-unknown", "--only-key", "key replicate"] {
+        let fixture = BackupFixture::new();
+        let token = fixture.token_fixture.open_token();
+        create_cluster(&token);
+        let alice = log_in_user(&token, "alice");
+        insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+        let id = find_object_id(&token, &alice, "hers");
+        restrict(&token, true);
+        let (_directory, config) = create_empty_host();
+        let clone = Token::new(config);
+        clone.create_as_clone_of(&token, "far").unwrap();
+        restrict(&clone, false);
+        if route == "key replicate" {
+            let [there, here] = [&clone, &token].map(log_in_officer);
+            clone
+                .replicate_records(read_write_access(&there), &[id], &token, read_write_access(&here))
+                .unwrap();
+        } else {
+            let (force, include_unknown) = (route == "--only-key", route == "--with-unknown");
+            let scope = if force { RestoreScope::Key(id) } else { RestoreScope::Whole };
+            let options =
+                RestoreOptions { force, include_unknown, ..restore_options_for(ClusterRestoreMode::Merge) };
+            fixture.restore_with_options(&token, &fixture.back_up(&clone), scope, options).unwrap();
+        }
+        let alice = log_in_user(&token, "alice");
+        let handle = token.find(read_write_access(&alice), &label_template("hers")).unwrap()[0];
+        let key = token.object(read_write_access(&alice), handle).unwrap();
+        assert_eq!(kinds.map(|kind| key.object().flag(kind)), [true; 2], "{route}");
+    }
+}
+
+#[test]
+fn new_cluster_needs_force_to_discard_another_members_key() {
+    let (fixture, directory) = (BackupFixture::new(), tempfile::tempdir().unwrap());
+    let token = fixture.token_fixture.open_token();
+    create_cluster(&token);
+    let second = add_member(&token, &directory);
+    let file = fixture.back_up(&token);
+    let alice = log_in_user(&second, "alice");
+    insert_object(&second, read_write_access(&alice), make_aes_key("later", true)).unwrap();
+    replicate_outbox(&second, &token);
+    for (force, error, keys) in [(false, Some(Error::ActionProhibited), 1), (true, None, 0)] {
+        let options = RestoreOptions { force, ..restore_options_for(ClusterRestoreMode::New) };
+        assert_eq!(fixture.restore_with_options(&token, &file, RestoreScope::Whole, options).err(), error);
+        assert_eq!(count_by_label(&token, &log_in_user(&token, "alice"), "later"), keys);
+    }
 }
