@@ -47,6 +47,7 @@ impl Replica<'_> {
             return Err(ReplicationError::WrongCluster(client.endpoint.clone()));
         }
         let (metadata_count, mut seen) = ((first.kvs.len() + epochs.kvs.len()) as u64, HashSet::new());
+        let last_read = self.member.store.position()?;
         let reason = self.full_resync_reason(client, &header).await?;
         if let Some(reason) = reason {
             (self.etcd.newest, self.etcd.position) = (None, ReplicationPosition::default());
@@ -60,6 +61,9 @@ impl Replica<'_> {
         self.apply_page(epochs.kvs, &mut seen)?;
         self.check_still_member_with_current_key()?;
         let count = self.read_pages(client, header.revision, &mut seen, progress).await?;
+        if was_member && last_read.etcd_cluster_id == header.cluster_id && self.member.signers.len() > 1 {
+            self.etcd.record_missed_changes(last_read.revision);
+        }
         if reason.is_some() {
             self.resend_missing_records(&seen)?;
         } else if self.member.store.digest_summary()?.1

@@ -5,7 +5,8 @@ use super::directory::DirectoryProgress;
 use super::epoch_conflict::EpochConflict;
 use super::restore_detection::EtcdWitness;
 use super::wire::ValueRejection;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_store::{RecordHeader, RecordKind, ReplicationPosition, Store};
@@ -27,8 +28,10 @@ pub(crate) struct EtcdView {
     /// version that this host cannot verify yet. Each has the header of the version that was tried.
     pub(crate) unsendable: BTreeMap<Id, RecordHeader>,
     /// The records whose values in etcd were rejected because a removed host has signed them. The members sign them
-    /// again when they re-encrypt them for the next epoch.
-    pub(crate) signed_by_removed: HashSet<Id>,
+    /// again when they re-encrypt them for the next epoch. Each has its revision.
+    pub(crate) signed_by_removed: HashMap<Id, i64>,
+    /// Those of them that changed while this host was away, and when it found them.
+    missed_changes: Option<(Vec<Id>, Instant)>,
     /// The revision at which etcd has the tombstone of each removed member.
     removal_revisions: HashMap<Id, i64>,
     /// The revision of the epoch record that was read or written last.
@@ -63,7 +66,8 @@ impl EtcdView {
             tracked_since: i64::MAX,
             record_signers: BTreeMap::new(),
             unsendable: BTreeMap::new(),
-            signed_by_removed: HashSet::new(),
+            signed_by_removed: HashMap::new(),
+            missed_changes: None,
             removal_revisions: HashMap::new(),
             epoch_revision: 0,
             saw_unknown_signer: false,
@@ -110,6 +114,23 @@ impl EtcdView {
     /// followed that removal yet.
     pub(crate) fn predates_removal(&self, signer: Id, revision: i64) -> bool {
         self.removal_revisions.get(&signer).is_none_or(|removal| revision.min(self.epoch_revision) < *removal)
+    }
+
+    /// Notes which values of removed hosts are newer than the revision at which this host last read etcd.
+    pub(crate) fn record_missed_changes(&mut self, last_read: i64) {
+        let missed = self.signed_by_removed.iter().filter(|(_, revision)| **revision > last_read);
+        let missed: Vec<Id> = missed.map(|(id, _)| *id).collect();
+        if !missed.is_empty() {
+            self.missed_changes = Some((missed, Instant::now()));
+        }
+    }
+
+    /// Returns whether another member may still sign a missed change again. One that no member has never arrives.
+    pub(crate) fn awaits_missed_changes(&self) -> bool {
+        const MAX_WAIT: Duration = Duration::from_secs(60);
+        self.missed_changes.as_ref().is_some_and(|(ids, since)| {
+            since.elapsed() < MAX_WAIT && ids.iter().any(|id| self.signed_by_removed.contains_key(id))
+        })
     }
 
     /// Notes the reason why an etcd value was rejected, if that reason may go away, so that the value is read again

@@ -214,7 +214,7 @@ pub fn run_initial_sync(
             let store = &host.member.store;
             let before = std::mem::replace(&mut missing, host.etcd.signed_by_removed.len());
             since = if missing == before { since } else { Instant::now() };
-            let is_usable = !host.etcd.signed_by_removed.contains(&store.token_id());
+            let is_usable = !host.etcd.signed_by_removed.contains_key(&store.token_id());
             let is_rotating = missing > 0 && store.ring().epochs.len() > 1;
             if is_usable && (!is_rotating || since.elapsed() >= RESIGNING_TIMEOUT) {
                 return Ok(());

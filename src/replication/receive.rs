@@ -30,6 +30,7 @@ struct IncomingRecord {
     record: std::result::Result<RecordRow, ValueRejection>,
     /// Whether this is a member record that was signed by that same member.
     is_self_signed: bool,
+    is_unread: bool,
 }
 
 impl Replica<'_> {
@@ -88,7 +89,7 @@ impl Replica<'_> {
                     deferred.push(KeyChange { key, value: Some(value), revision });
                     continue;
                 }
-                Err(ValueRejection::RemovedSigner(_)) => self.etcd.signed_by_removed.insert(id),
+                Err(ValueRejection::RemovedSigner(_)) => self.etcd.signed_by_removed.insert(id, revision),
                 _ => self.etcd.signed_by_removed.remove(&id),
             };
             if let Err(rejection) = &record {
@@ -104,7 +105,8 @@ impl Replica<'_> {
             if let (Ok(row), Some(signer)) = (&record, value.first_chunk()) {
                 self.etcd.record_signer(&row.record.header, Id(*signer));
             }
-            incoming.push(IncomingRecord { id, revision, record, is_self_signed });
+            let is_unread = revision > self.etcd.position.revision;
+            incoming.push(IncomingRecord { id, revision, record, is_self_signed, is_unread });
             if is_barrier {
                 // This record rotates the cluster key or removes a member, which affects how later values are verified.
                 // So apply the records collected so far before continuing.
@@ -318,6 +320,12 @@ fn merge_record(
         Some(local) if local == remote => return countersign_member_record(change, incoming).map(|()| false),
         local => resolve_conflict(local.as_ref(), remote),
     };
+    let unsent_logout = match &local {
+        Some(local) => {
+            reconciliation::find_concurrent_logout(change, &local.record.header, &remote.record.header)?
+        }
+        None => None,
+    };
     match verdict {
         MergeOutcome::Identical => {
             change.mark_replicated(remote)?;
@@ -325,6 +333,10 @@ fn merge_record(
         }
         MergeOutcome::KeepLocal => {
             reconciliation::merge_discarded_version(change, remote)?;
+            // A value that this host has read before is no other logout.
+            if let Some(user) = unsent_logout.filter(|_| incoming.is_unread) {
+                reconciliation::repeat_logout(change, user)?;
+            }
             let priority = local.map_or(OutboxPriority::Normal, |local| choose_priority(&local, remote));
             change.add_to_outbox(id, priority).map(|()| false)
         }
@@ -341,6 +353,7 @@ fn merge_record(
                 discarded.push(id);
             }
             change.apply_remote(remote)?;
+            unsent_logout.map_or(Ok(()), |user| reconciliation::repeat_logout(change, user))?;
             countersign_member_record(change, incoming)?;
             local
                 .map_or(Ok(()), |local| reconciliation::merge_discarded_version(change, &local))

@@ -76,3 +76,40 @@ fn epoch_that_a_removed_host_began_is_signed_again() {
     remaining.revoke_member(hosts.tokens[0].member_id().unwrap().unwrap()).unwrap();
     assert!(remaining.member.store.is_awaiting_replication(epoch).unwrap());
 }
+
+#[test]
+fn logout_on_a_host_that_missed_an_earlier_one_ends_the_logins_between_them() {
+    let hosts = TestCluster::new(ResetPolicy::Keeps);
+    let (first, returning) = (&hosts.tokens[0], &hosts.tokens[2]);
+    let log_in = || first.log_in(Role::User, Some("alice"), b"pw-0").unwrap();
+    let user = log_in().user;
+    first.log_out_everywhere(user).unwrap();
+    let between = log_in();
+    returning.log_out_everywhere(user).unwrap();
+    let unsent = first.store().unwrap().list_unreplicated_records(100, |_| true).unwrap();
+    let missed = unsent.iter().map(|row| encode(first, row.record.header.id));
+    open_replica(returning).apply_changes(missed.collect()).unwrap();
+    hosts.replicate_all();
+    // A search makes the token end invalid logins.
+    let _ = first.find(access_for_login(&between), &Vec::new());
+    assert!(between.has_ended());
+}
+
+#[test]
+fn host_is_in_doubt_until_a_removed_hosts_missed_change_is_signed_again() {
+    let hosts = TestCluster::new(ResetPolicy::Keeps);
+    let (first, removed) = (&hosts.tokens[0], &hosts.tokens[1]);
+    let officer = hosts.log_in_officer(0);
+    let missed = KeyChange { revision: 5, ..encode(removed, officer.user) };
+    let member = removed.member_id().unwrap().unwrap();
+    first.remove_member(access_for_login(&officer), member).unwrap();
+    let mut returning = open_replica(&hosts.tokens[2]);
+    returning.apply_changes(vec![KeyChange { revision: 6, ..encode(first, member) }]).unwrap();
+    returning.apply_changes(vec![missed]).unwrap();
+    for (last_read, is_in_doubt) in [(5, false), (4, true)] {
+        returning.etcd.record_missed_changes(last_read);
+        assert_eq!(returning.find_doubt().is_some(), is_in_doubt, "{last_read}");
+    }
+    returning.apply_changes(vec![KeyChange { revision: 7, ..encode(first, officer.user) }]).unwrap();
+    assert_eq!(returning.find_doubt(), None);
+}

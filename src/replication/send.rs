@@ -81,9 +81,11 @@ impl Replica<'_> {
                     for row in records {
                         let id = row.record.header.id;
                         let must_precede = is_user(&row);
+                        let sent_before = self.report.metrics.sent;
                         self.send_record(client, row).await?;
+                        let is_stored = self.report.metrics.sent > sent_before;
                         if is_conflict && failed_at.elapsed() >= conflict_time
-                            || must_precede && self.member.store.is_awaiting_replication(id)?
+                            || must_precede && !is_stored && self.member.store.is_awaiting_replication(id)?
                         {
                             break;
                         }

@@ -49,6 +49,13 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
+    /// Returns whether a record waits as a change, rather than for re-encryption or resynchronisation.
+    pub fn has_unsent_change(&self, id: Id) -> Result<bool> {
+        let query = "SELECT id FROM outbox WHERE id = ? AND number < ?";
+        let values = params![id.0, OutboxPriority::Bulk.numbers().start];
+        Ok(!change::query_ids(self.connection, query, values)?.is_empty())
+    }
+
     /// Sends this transaction's records ahead of other changes, if one of them is urgent.
     pub fn set_urgent_records(&mut self, is_urgent: fn(&RecordHeader) -> bool) {
         self.is_urgent = is_urgent;

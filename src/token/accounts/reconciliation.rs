@@ -28,6 +28,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::sharing::{self, rekey_required_term, rewrapped_term};
 use crate::objects::{restrictions, trusted};
+use crate::records::client::{flip_user_and_counter_id, increment_logout_counter, parse_logout_counter};
 use crate::records::earlier_keys::UnlinkedKeys;
 use crate::records::login::{check_login_valid, open_data_key};
 use crate::records::resets::{ResetKeyId, ShareholderStatus};
@@ -164,6 +165,26 @@ pub fn merge_discarded_version(change: &mut WriteTransaction<'_>, discarded: &Re
         user.save(change)?;
     }
     change.add_to_outbox(other.id, OutboxPriority::Urgent)
+}
+
+/// Returns the user if `local` is this host's unsent logout, and `remote` is another host's. Whichever counter wins, the
+/// logins that began between the two logouts have its value, so the caller must [`repeat_logout`].
+pub fn find_concurrent_logout(
+    change: &WriteTransaction<'_>,
+    local: &RecordHeader,
+    remote: &RecordHeader,
+) -> Result<Option<Id>> {
+    let Some((user, _)) = parse_logout_counter(local) else { return Ok(None) };
+    let is_concurrent = change.member_id() == Some(local.author)
+        && remote.author != local.author
+        && change.has_unsent_change(local.id)?;
+    // A mark has the same form, but no user.
+    Ok((is_concurrent && change.salvage_user(user).is_some()).then_some(user))
+}
+
+pub fn repeat_logout(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
+    increment_logout_counter(change, user)?;
+    change.add_to_outbox(flip_user_and_counter_id(user), OutboxPriority::Urgent)
 }
 
 impl Token {
