@@ -20,7 +20,9 @@ pub(crate) fn reject_protected_output_path(
     replaces_data: bool,
 ) -> Result<(), Failure> {
     let is_output = |file: &Path| is_same_file(path, file);
-    if let Some((_, what)) = list_protected_files(context)?.into_iter().find(|(file, _)| is_output(file)) {
+    if let Some((_, what)) =
+        list_protected_files(context, path)?.into_iter().find(|(file, _)| is_output(file))
+    {
         return Err(failure!("{} is {what}, and was not overwritten.", path.display())
             .hint("specify another file with --out."));
     }
@@ -35,8 +37,8 @@ pub(crate) fn build_lost_input_error(path: &Path) -> Failure {
 }
 
 /// Returns the files that must not be overwritten, each with a description: the configuration file and the files of all
-/// its slots.
-fn list_protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>, Failure> {
+/// its slots, and those of any token beside `output`.
+fn list_protected_files(context: &mut Context, output: &Path) -> Result<Vec<(PathBuf, String)>, Failure> {
     let mut files = Vec::new();
     let mut add = |path: Option<&Path>, what: String| files.extend(path.map(|path| (path.to_owned(), what)));
     add(context.options.config.clone().or_else(Config::default_path).as_deref(), "the configuration".into());
@@ -63,6 +65,12 @@ fn list_protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>,
     }
     for slot in &config.remote {
         add(slot.identity.as_deref(), format!("this client's identity file for slot {}", slot.id));
+    }
+    let output = real_path(output).unwrap_or_else(|_| output.to_owned());
+    if output.with_file_name("token.db").exists() {
+        for name in ["token.db", "token.db-wal", "token.db-shm", "token.seal"] {
+            add(Some(&output.with_file_name(name)), "a file of another token".into());
+        }
     }
     Ok(files)
 }

@@ -17,7 +17,7 @@ use strongroom_crypto::Secret;
 use strongroom_files::system::real_path;
 use strongroom_model::config::{AllowedSwitches, Config};
 use strongroom_softhsm2::configuration::DropInConfig;
-use strongroom_softhsm2::reader::{ObjectFile, OldToken};
+use strongroom_softhsm2::reader::{self, ObjectFile, OldToken};
 use strongroom_softhsm2::{directory, slots};
 
 /// These serve a token to others, or write a configuration or a unit. They need a seal key that only its owner can read.
@@ -100,8 +100,11 @@ pub(crate) fn configure_token(name: &Path) -> Result<Config, Failure> {
     let path = if is_directory { name.to_owned() } else { find_token(&config, &text)? };
     if is_directory
         && !text.contains('/')
-        && list_named_tokens(&config, &text)
-            .is_ok_and(|named| named.iter().any(|other| !is_same_directory(other, name)))
+        && config.token_directory.is_dir()
+        && list_named_tokens(&config, &text).map_or_else(
+            |_| reader::find_tokens(&config.token_directory, Some(&text)).is_ok(),
+            |named| named.iter().any(|other| !is_same_directory(other, name)),
+        )
     {
         return Err(failure!(
             "{text} names both a directory here and a token in {}.",
@@ -132,7 +135,8 @@ pub(crate) fn configure_token(name: &Path) -> Result<Config, Failure> {
 }
 
 fn is_same_directory(one: &Path, other: &Path) -> bool {
-    matches!((real_path(one), real_path(other)), (Ok(one), Ok(other)) if one == other)
+    let resolve = |path| real_path(path).or_else(|_| std::path::absolute(path));
+    matches!((resolve(one), resolve(other)), (Ok(one), Ok(other)) if one == other)
 }
 
 /// Returns the drop-in's configuration file, and the files of all its tokens.

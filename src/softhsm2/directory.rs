@@ -93,15 +93,15 @@ pub fn slot_number(serial: &str) -> u64 {
 }
 
 /// Fails before it deletes a file if the directory itself could not be removed. Subdirectories stay: they have backups.
-pub fn remove_token(config: &DropInConfig, directory: &Path) -> io::Result<()> {
+/// Returns whether running programs have lost the token's keys too.
+pub fn remove_token(config: &DropInConfig, directory: &Path) -> io::Result<bool> {
     check_access(parent_directory(directory), Access::WRITE_OK)?;
     check_access(directory, Access::WRITE_OK)?;
     // Running programs keep a removed file, so erase it first, unless a link makes it another token's too.
     let file = directory.join(TOKEN_FILE).symlink_metadata()?;
     let erase = |slot| succeeds_without_logging(|| Store::create(slot, |_| Ok(())));
-    if !(file.is_file() && file.nlink() == 1 && config.for_one_token(directory).slots.iter().all(erase)) {
-        log::warn!("{} was not erased, so programs that are logged in keep its keys", directory.display());
-    }
+    let is_erased =
+        file.is_file() && file.nlink() == 1 && config.for_one_token(directory).slots.iter().all(erase);
     fs::remove_file(directory.join(TOKEN_FILE))?;
     let mut is_empty = true;
     for entry in fs::read_dir(directory)? {
@@ -111,7 +111,10 @@ pub fn remove_token(config: &DropInConfig, directory: &Path) -> io::Result<()> {
             false => fs::remove_file(entry.path())?,
         }
     }
-    if is_empty { fs::remove_dir(directory) } else { Ok(()) }
+    if is_empty {
+        fs::remove_dir(directory)?;
+    }
+    Ok(is_erased)
 }
 
 /// Removes what interrupted conversions of this token have left, which has its keys.

@@ -208,8 +208,13 @@ fn delete_token(options: &ToolOptions) -> Result<(), Failure> {
         say(format_args!("Found token ({}) with matching {selection}.", name.display()));
     }
     let path = take_only(found, selection)?;
-    strongroom_softhsm2::directory::remove_token(&config, &path)
+    let is_erased = strongroom_softhsm2::directory::remove_token(&config, &path)
         .map_err(|error| failure!("{} cannot be deleted: {error}.", path.display()))?;
+    if !is_erased {
+        print_stderr(format_args!(
+            "{NAME}: the token is damaged or has another link, so programs that are logged in keep its keys.\n"
+        ));
+    }
     if path.exists() {
         print_stderr(format_args!("{NAME}: the token's backups and other subdirectories are kept.\n"));
     }

@@ -195,8 +195,9 @@ impl<'a> ObjectCopier<'a> {
         for stored in self.existing.get(&content_key_of(object)).into_iter().flatten() {
             let label = String::from_utf8_lossy(&stored.names.label);
             if let Some(state) = name_restricted_state(stored.state) {
-                return Err(failure!("It has the {evidence} of the {state} key {label}.")
-                    .hint("a copy would escape that restriction. If you need one, lift the restriction during the import."));
+                return Err(failure!("It has the {evidence} of the {state} key {label}.").hint(
+                    "a copy would escape that restriction. If you need one, import it as another user.",
+                ));
             }
             if is_secret && !stored.is_matched && !stored.is_reserved {
                 warnings.push(format!(
