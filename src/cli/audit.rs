@@ -376,9 +376,13 @@ fn ask_host_to_verify(context: &mut Context, against: Option<&Path>) -> Result<V
     if let Some(earlier) = earlier {
         verdict.faults.extend(earlier.faults.iter().map(|fault| format!("the earlier export: {fault}")));
         if verdict.continues != Some(true) {
+            let cause = if earlier.tip.sequence < verdict.first {
+                "it has been pruned, so compare the log with a later export"
+            } else {
+                "the log was truncated, forked or restored from an older copy"
+            };
             verdict.faults.push(format!(
-                "the earlier export ends with entry {}, which is missing from this log: the log was truncated, \
-                 forked or restored from an older copy",
+                "the earlier export ends with entry {}, which is missing from this log: {cause}",
                 earlier.tip.sequence
             ));
         }

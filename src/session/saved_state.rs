@@ -21,6 +21,7 @@
 //! mechanism and the key handle, followed by the length-prefixed fingerprint, parameter and mechanism state.
 
 use super::Purpose;
+use super::audited_signature::is_audited_signature;
 use super::key_check::describe_key_use;
 use super::library::Library;
 use super::parameter;
@@ -124,6 +125,8 @@ impl Library {
                     Error::KeyHandleInvalid => Error::KeyChanged,
                     other => other,
                 })?;
+                // A state from before the key was audited lacks the hash of the data for the entry.
+                let lacks_hash = !saved.audits_at_end && is_audited_signature(saved.purpose, &key);
                 if fingerprint(&key) != saved.fingerprint {
                     return Err(Error::KeyChanged);
                 }
@@ -131,6 +134,9 @@ impl Library {
                     ActiveOperation::with_key(origin, params, Arc::clone(key.key_without_audit()))?;
                 if let Some(guard) = key.opening_guard(mechanism)? {
                     operation = operation.guarded_by(*guard);
+                }
+                if lacks_hash || operation.resumable().is_none() {
+                    return Err(Error::SavedStateInvalid);
                 }
                 if saved.audits_at_end {
                     operation.with_audit_on_finish(token, key.audit_entry())?

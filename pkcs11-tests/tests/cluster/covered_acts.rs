@@ -98,3 +98,48 @@ fn host_joins_an_external_etcd_only_with_approval() {
     approvers.assert_covered(&at, "backup-restore", &merge);
     approvers.assert_covered(&at, "member-remove", &words("cluster remove b"));
 }
+
+#[test]
+fn merge_neither_retires_nor_destroys_a_closed_key_without_its_approvers() {
+    let hosts: [ManagedHost; 2] = start_cluster();
+    let (first, approvers) = (Machine::at(&hosts[A].config), Approvers::three());
+    approvers.register(&first);
+    wait_until_converged(&hosts.each_ref());
+    first.run(&words("key create root --type P-256 --approvers alice,bob,carol --needs 2"));
+    let active_version = || first.run_for_json(&words("key info root --user user"))["id"].take();
+    let root = active_version();
+    let generated = first.run(&words("backup recovery-key generate --out recovery.key"));
+    let recipient = generated.lines().next().expect("a key");
+    let back_up = |at: &Machine, name: &str| {
+        at.run(&[
+            "backup",
+            "create",
+            "--recipient",
+            recipient,
+            "--out",
+            &first.path(name).display().to_string(),
+        ]);
+    };
+
+    back_up(&first, "first.backup");
+    let (_directory, config) = pkcs11_tests::cheap_config();
+    let clone = Machine::at(&config);
+    let [file, key] = ["first.backup", "recovery.key"].map(|name| first.path(name).display().to_string());
+    clone.run(&["backup", "restore", &file, "--recovery-key", &key, "--new-cluster"]);
+    approvers.run_approved(&clone, &["alice", "bob"], &words("key rotate root --retire-now"));
+    back_up(&clone, "clone.backup");
+    for options in ["--merge", "--merge --with-unknown"] {
+        first.run(&words(&format!("backup restore clone.backup --recovery-key recovery.key {options}")));
+        assert_eq!(active_version(), root, "{options}");
+    }
+
+    wait_until_converged(&hosts.each_ref());
+    hosts[B].stop();
+    hosts[A].run(&["cluster", "remove", &hosts[B].name]);
+    let id = root.as_str().expect("an ID");
+    // The removed host stores the deletion, but may report that it cannot replicate it.
+    hosts[B].command(&["emergency", "destroy-key", id, "--confirm", id]).run();
+    back_up(&Machine::at(&hosts[B].config), "removed.backup");
+    let merge = words("backup restore removed.backup --recovery-key recovery.key --merge");
+    approvers.assert_covered(&first, "backup-restore", &merge);
+}

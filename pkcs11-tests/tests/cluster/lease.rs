@@ -77,6 +77,13 @@ fn check_doubt(hosts: &mut TestCluster) {
     let check = hosts.try_strongroom(A, &["cluster", "status", "--check"], "");
     assert_contains(&combined_output(&check), &format!("CRITICAL - this host is stale: {DOUBT}"));
     assert_eq!(hosts.status(A)["in_sync"], false);
+    let [passphrase, file] =
+        ["passphrase", "stale.backup"].map(|name| hosts.directory().join(name).display().to_string());
+    std::fs::write(&passphrase, "a passphrase for a backup").expect("the passphrase");
+    let backup =
+        hosts.try_strongroom(A, &["backup", "create", "--passphrase-file", &passphrase, "--out", &file], "");
+    assert_contains(&combined_output(&backup), "its backup may lack changes");
+    assert!(backup.status.success());
     assert_contains(&combined_output(&hosts.try_strongroom(A, &["doctor"], "")), DOUBT);
     wait_until("etcd has confirmed another read", || metrics().last_contact > last_contact);
     assert_eq!(token.freshness().synced_at, synced_at);

@@ -7,6 +7,7 @@ use pkcs11_tests::cli::{RunCommand, assert_contains, run_expecting_failure, run_
 use pkcs11_tests::keys::{bytes, number, sign};
 use pkcs11_tests::managed::{ManagedHost, host_name, start_cluster, wait_until_converged};
 use pkcs11_tests::network::load_client_module;
+use pkcs11_tests::officer::Machine;
 use pkcs11_tests::wait::wait_until;
 
 #[test]
@@ -53,6 +54,17 @@ fn key_opens_at_every_host_unless_its_uses_are_counted() {
         [(); 3].map(|()| sign(&module, session, key)),
         [CKR_OK, CKR_OK, CKR_KEY_FUNCTION_NOT_PERMITTED]
     );
+
+    // A client that knows only one host cannot close the key at the other.
+    let invited = hosts[0].run_for_json(&["serve", "enroll", "nat", "--hosts", &hosts[0].address]);
+    let nat = Machine::enroll(
+        &hosts[0].directory().join("nat/config.toml"),
+        invited["line"].as_str().expect("a line"),
+    );
+    let settings = std::fs::read_to_string(&nat.config).expect("the configuration");
+    std::fs::write(&nat.config, format!("{settings}service_discovery = false\n")).expect("the configuration");
+    let refusal = nat.run_expecting_failure(&["key", "close", "root"]);
+    assert_contains(&refusal, &format!("may still be open at {}", hosts[1].name));
 
     // A host that cannot be reached is named, and a suspension at one host closes the key at the other.
     approvers.open_key(&ca, &["alice", "bob"], &["root"]);

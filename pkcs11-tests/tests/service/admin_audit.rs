@@ -208,6 +208,8 @@ fn prune_needs_the_export_but_does_not_upload_it() {
     });
     assert!(traffic.request_bytes < 10_000 && export.len() > 100_000, "{traffic:?}");
     assert_eq!(desk.run_for_json(&["audit", "verify", "--against", "all.jsonl"])["first"], last);
+    let refusal = desk.run_expecting_failure(&["audit", "verify", "--against", "short.jsonl"]);
+    assert_contains(&refusal, "it has been pruned");
     let entry = desk.audit_events("audit-pruned").remove(0);
     assert_eq!((&entry["actor"]["name"], &entry["process"]["client"]), (&json!("so"), &json!("desk")));
 }

@@ -479,3 +479,23 @@ fn remembered_hosts_count_and_not_what_a_host_says() {
         );
     }
 }
+
+#[test]
+fn closing_a_key_closes_its_retired_and_pending_versions() {
+    let token = ClosedKeyToken::new();
+    for options in [&[][..], &["--finish"], &[]] {
+        token.approvers.run_approved(&token.config, TWO, &[&["key", "rotate", "root"], options].concat());
+    }
+    let (_host, ca) = token.serve();
+    let labels = ["root", "root.v1", "root.next"];
+    for label in labels {
+        token.open(&ca, &[label]);
+    }
+    assert_eq!(run_for_json(&ca, &["key", "close", "root"])["openings"], 3);
+    for label in labels {
+        assert_contains(
+            &run_expecting_failure(&ca, &["crypto", "sign", label, "--data", "text"]),
+            "key open",
+        );
+    }
+}

@@ -305,6 +305,13 @@ impl Run for Close {
         let close = |context: &mut Context| context.administer(CloseKey { key, opening: None });
         let ClosedOpenings { openings, requests } =
             sum_closings(name, hosts.iter().map(|host| (host, host.ask(context, close))).collect())?;
+        let others = super::openings::list_other_members(context, &hosts)?;
+        if !others.is_empty() && context.options.at_member.is_none() {
+            return Err(failure!("{name} is closed here, but may still be open at {}.", others.join(", ")).hint(
+                "this slot does not reach all hosts. Run the command on a client that does, or at each of them. \
+                 `strongroom key suspend KEY` also closes the key everywhere.",
+            ));
+        }
         let text = format!(
             "{name} is closed. Ended {}, and withdrew {}.",
             format_count(openings, "opening"),

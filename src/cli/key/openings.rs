@@ -11,6 +11,20 @@ pub(super) fn find_key_hosts(context: &mut Context) -> Result<Vec<TargetHost>, F
     Ok(if hosts.len() < 2 { vec![TargetHost::current(context)?] } else { hosts })
 }
 
+/// Returns the names of the cluster's members that are not among `hosts`.
+pub(super) fn list_other_members(
+    context: &mut Context,
+    hosts: &[TargetHost],
+) -> Result<Vec<String>, Failure> {
+    let HostsInfo { name, names, .. } = context.session()?.hosts()?;
+    let is_asked = |other: &String| {
+        hosts
+            .iter()
+            .any(|host| host.member.as_ref().map_or(Some(&name), |one| one.name.as_ref()) == Some(other))
+    };
+    Ok(names.into_iter().flatten().filter(|other| *other != name && !is_asked(other)).collect())
+}
+
 /// What the hosts say about a closed key's openings.
 pub(super) struct KnownOpenings {
     pub(super) openings: Vec<OpeningView>,
@@ -30,11 +44,8 @@ pub(super) fn list_openings(context: &mut Context, key: Handle) -> Result<Option
     } else {
         vec![TargetHost::current(context)?]
     };
-    let (mut openings, mut missing_hosts) = (None::<Vec<_>>, Vec::new());
-    if hosts.len() == 1 {
-        let HostsInfo { name, names, .. } = context.session()?.hosts()?;
-        missing_hosts.extend(names.into_iter().flatten().filter(|other| *other != name));
-    }
+    let mut openings = None::<Vec<_>>;
+    let mut missing_hosts = list_other_members(context, &hosts)?;
     for host in hosts {
         match host.ask(context, |context| context.administer(ListOpenings { key })) {
             Ok(listed) => openings.get_or_insert_default().extend(listed),

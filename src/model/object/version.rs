@@ -91,6 +91,11 @@ pub fn retire(object: &Object) -> Object {
     if needs_data_usage_when_retired(object) {
         old.set(CKA_VERIFY, Value::Bool(true));
     }
+    if only_wraps_and_derives(object) {
+        // Without CKA_WRAP it would pass for a key whose derived values nobody can compute. It expires instead.
+        old.set(CKA_WRAP, Value::Bool(true));
+        old.set(CKA_END_DATE, Value::Date(Some(*b"19700101")));
+    }
     // A retired wrapping key still protects the keys that were wrapped with it. From now on, it may itself be wrapped
     // only by a trusted key.
     if object.class() == CKO_SECRET_KEY && object.flag(CKA_WRAP) && object.flag(CKA_SENSITIVE) {
@@ -102,6 +107,17 @@ pub fn retire(object: &Object) -> Object {
         add_version_suffix(&mut old, number(object));
     }
     old
+}
+
+fn only_wraps_and_derives(key: &Object) -> bool {
+    key.class() == CKO_SECRET_KEY
+        && key.flag(CKA_WRAP)
+        && key.flag(CKA_DERIVE)
+        && key.is_hidden()
+        && !key.key_type().is_some_and(super::rules::is_without_cipher)
+        && ![CKA_UNWRAP, CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY]
+            .into_iter()
+            .any(|usage| key.flag(usage))
 }
 
 /// A secret key that has processed data may not begin to derive or unwrap by losing that usage, because its earlier results
@@ -209,9 +225,7 @@ pub fn retire_with_grace_period(object: &Object, until: [u8; 8]) -> Object {
             old.set(usage, Value::Bool(true));
         }
     }
-    if end_date(object).is_none_or(|last| last > until) {
-        old.set(CKA_END_DATE, Value::Date(Some(until)));
-    }
+    old.set(CKA_END_DATE, Value::Date(Some(end_date(object).map_or(until, |last| last.min(until)))));
     old
 }
 

@@ -284,11 +284,13 @@ impl Token {
         let keys = || [named].into_iter().chain(others);
         let mut is_free = true;
         for key in keys().filter(|object| object.key.is_closed()) {
-            // The other versions take only restrictions, and a retired one keeps its end date.
-            let is_retired = version::is_retired(key.key.object());
+            // The other versions take only restrictions, and a retired one keeps an end date that is its own.
+            let keeps_end_date = version::is_retired(key.key.object())
+                && load_stored_object(change, login, key)?.get(CKA_END_DATE)
+                    == key.key.object().get(CKA_END_DATE);
             let applies = |(kind, _): &&AttributeEntry| {
                 key.header.id == named.header.id
-                    || is_restriction(*kind) && !(is_retired && *kind == CKA_END_DATE)
+                    || is_restriction(*kind) && !(keeps_end_date && *kind == CKA_END_DATE)
             };
             is_free &= attributes.iter().filter(applies).all(|entry| only_restricts(key.key.object(), entry));
             is_free &= only_unshares(change, key, sharing)?;

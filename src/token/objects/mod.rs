@@ -110,6 +110,7 @@ impl Token {
                 // be logged. The audit entry of the first attempt has the correct hash.
                 let new = stored.clone().filter(|_| !is_already_applied).map(|(_, object, _)| object);
                 let note = note().with_public_key_hashes(new.clone()).with_key_approvers(change, new)?;
+                let note = if is_already_applied { note.detail("repeated", true) } else { note };
                 // Audit a retried request too: this write ensures that what the first attempt created is on disk.
                 change.audit(access.login, stored.fold(note, |note, (id, ..)| note.object(id)))?;
                 if is_already_applied {

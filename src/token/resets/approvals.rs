@@ -289,7 +289,9 @@ pub(crate) fn status_after_password_change(
     change: &mut WriteTransaction<'_>,
     threshold: u32,
 ) -> Result<ShareholderStatus> {
-    let enough = list_shareholders(change)?.len() >= threshold as usize;
+    // Concurrent deletions on two hosts can leave too few. Users with shares prove that there were enough.
+    let enough = list_shareholders(change)?.len() >= threshold as usize
+        || change.salvage_users()?.any(|user| !user.reset_shares.is_empty());
     Ok(if enough { ShareholderStatus::AwaitingApproval } else { ShareholderStatus::Shareholder })
 }
 

@@ -454,7 +454,7 @@ fn rotation_is_atomic_with_concurrent_changes() {
 #[test]
 fn retirement_keeps_the_key_rules_for_every_set_of_usages() {
     let usages = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
-    let mut refused = Vec::new();
+    let today = validity::day(b"20270101").unwrap();
     for key_type in [CKK_AES, CKK_GENERIC_SECRET] {
         for set in 0..1 << usages.len() {
             let mut key = make_aes_key("k", true);
@@ -464,12 +464,19 @@ fn retirement_keeps_the_key_rules_for_every_set_of_usages() {
                 key.set(*usage, Value::Bool(set >> bit & 1 == 1));
             }
             let retired = strongroom_model::object::version::retire(&key);
-            if crate::policy::attacks::check_attribute_change(Default::default(), &key, &retired).is_err() {
-                refused.push(Vec::from_iter(usages.into_iter().filter(|usage| key.flag(*usage))));
-            }
+            let verdict = crate::policy::attacks::check_attribute_change(Default::default(), &key, &retired);
+            assert!(verdict.is_ok(), "type {key_type}, usages {set:07b}");
+            let period = validity::Validity::of(&retired);
+            let permits = |usage| {
+                retired.flag(usage) && period.is_none_or(|period| period.check_usage_on(usage, today).is_ok())
+            };
+            assert_eq!(
+                [CKA_WRAP, CKA_DERIVE].map(permits),
+                [false, key.flag(CKA_DERIVE)],
+                "type {key_type}, usages {set:07b}"
+            );
         }
     }
-    assert_eq!(refused, [[CKA_WRAP, CKA_DERIVE]], "a rotation refuses these");
 }
 
 #[test]

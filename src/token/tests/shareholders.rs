@@ -288,3 +288,14 @@ fn officer_deletion_is_linear_in_user_count() {
     assert_eq!(store.list(RecordKind::User).unwrap().len(), 2004);
     assert!(many.is_within(5, few), "{many:?} among 2,000 users, {few:?} among 500");
 }
+
+#[test]
+fn new_officer_needs_approval_although_too_few_shareholders_remain() {
+    let fixture = TokenFixture::with_policy(QUORUM, &["other"]);
+    let token = fixture.open_token();
+    let other = log_in_named_officer(&token, "other").user;
+    // A deletion that is replicated from another host bypasses the count of shareholders.
+    token.store().unwrap().write(|change| change.remove(RecordKind::User, other)).unwrap();
+    create_officer(&token, &log_in_named_officer(&token, "so"), "eve");
+    assert_eq!(shareholder_status(&token, "eve"), Some(ShareholderStatus::AwaitingApproval));
+}

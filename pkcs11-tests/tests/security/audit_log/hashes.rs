@@ -88,6 +88,29 @@ fn each_signature_has_one_entry_with_the_hash_of_its_data() {
 }
 
 #[test]
+fn state_saved_before_auditing_began_is_refused_without_an_entry() {
+    let (_guard, fixture) = (serial_guard(), fixture());
+    let (module, session, key) = (&fixture.module, fixture.open(), generate_audited_key(fixture));
+    let ok = |code| check(code).expect("a call");
+    let set_auditing = |mut value: CK_BBOOL| {
+        let mut attribute = CK_ATTRIBUTE { type_: AUDIT_USE, pValue: (&raw mut value).cast(), ulValueLen: 1 };
+        ok(call!(module, C_SetAttributeValue, session, key, &mut attribute, 1));
+    };
+    set_auditing(CK_FALSE);
+    ok(call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA_SHA256), key));
+    ok(call!(module, C_SignUpdate, session, [1; 3].as_mut_ptr(), 3));
+    let (mut state, mut saved) = ([0; 4096], 4096);
+    ok(call!(module, C_GetOperationState, session, state.as_mut_ptr(), &mut saved));
+    set_auditing(CK_TRUE);
+    let entries = entries_during(fixture, || {
+        let code = call!(module, C_SetOperationState, session, state.as_mut_ptr(), saved, 0, key);
+        assert_eq!(code, CKR_SAVED_STATE_INVALID);
+    });
+    ok(call!(module, C_CloseSession, session));
+    assert!(entries.is_empty(), "{entries:?}");
+}
+
+#[test]
 fn the_input_of_a_mac_is_not_hashed_into_the_log() {
     let (_guard, fixture) = (serial_guard(), fixture());
     let key = generate_aes_token_key(fixture, &[yes(AUDIT_USE)]);

@@ -182,3 +182,15 @@ fn officers_quorum_destroys_no_key_without_its_approvers() {
     office.approvers.approve(&office.local, &id, &["alice"]);
     office.local.run(&delete);
 }
+
+#[test]
+fn owner_cannot_extend_a_retired_version_by_shortening_the_active_one() {
+    let office = Office::with_root();
+    let run_approved = |line: &str| office.approvers.run_approved(&office.local, TWO, &words(line));
+    run_approved("key rotate root");
+    run_approved("key rotate root --finish");
+    run_approved("key set-validity root.v1 --until 2085-01-01");
+    office.local.run(&words("key set-validity root --until 2020-01-01"));
+    run_approved("key set-validity root --only --until 2090-01-01");
+    office.assert_needs_approval(&words("key set-validity root --until 2089-12-31"));
+}

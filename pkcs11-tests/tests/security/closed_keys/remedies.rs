@@ -292,3 +292,20 @@ fn earlier_backup_on_an_empty_host_recovers_a_key_from_a_lost_second_factor() {
     office.local.run(&restore);
     office.assert_signs_only_while_open(TWO, "root");
 }
+
+#[test]
+fn restore_of_a_clones_newer_version_needs_the_keys_approvers() {
+    let office = Office::with_root();
+    std::fs::write(office.local.path("passphrase"), "a passphrase for a backup").unwrap();
+    office.local.run(&words("backup create --passphrase-file passphrase --out old.backup"));
+    let copy = Machine::at(&office.local.path("copy.toml"));
+    std::fs::write(&copy.config, "[[slot]]\nid = 0\npath = \"copy.db\"\n").unwrap();
+    copy.run(&words("backup restore old.backup --passphrase-file passphrase"));
+    office.approvers.run_approved(&copy, TWO, &words("key rotate root --retire-now"));
+    copy.run(&words("backup create --passphrase-file passphrase --out copy.backup"));
+    let second = copy.run_for_json(&words("key info root --user user"))["id"].take();
+    let id = second.as_str().expect("an ID");
+    let restore = format!("backup restore copy.backup --passphrase-file passphrase --only-key {id}");
+    office.approvers.assert_covered(&office.local, "backup-restore", &words(&restore));
+    assert_eq!(office.info("root")["id"], second);
+}

@@ -5,23 +5,29 @@ use super::opening::{EndReason, Opening};
 use crate::approvals::remove_request;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
+use crate::objects::restrictions::load_for_series;
+use crate::records::object::{DecryptedObject, load_version_headers};
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use std::sync::Arc;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
+use strongroom_model::object::version;
 use strongroom_model::token::Handle;
 use strongroom_protocol::admin::requests::openings::ClosedOpenings;
+use strongroom_store::{ReadRecords, Store};
 
 impl Token {
-    /// Closes a key at this host for all clients, and withdraws the requests to open it. With `only`, that concerns just
+    /// Closes a key at this host for all clients, and withdraws the requests to open it. The active version stands for all
+    /// those that the caller can see. With `only`, that concerns just
     /// the opening or request with this id. Anybody who can see the key may do so. The key is closed even if the audit
     /// log cannot be written.
     pub fn close_key(&self, access: Access<'_>, handle: Handle, only: Option<Id>) -> Result<ClosedOpenings> {
-        let key = self.resolve_stored_key(access, handle)?.header.id;
+        let found = self.resolve_stored_key(access, handle)?;
+        let versions = list_named_versions(&*self.store()?, access, &found)?;
         self.end_openings(access.login, EndReason::Closed, |opened, id| {
-            opened == key && only.is_none_or(|only| only == id)
+            versions.contains(&opened) && only.is_none_or(|only| only == id)
         })
     }
 
@@ -105,6 +111,20 @@ impl Token {
             self.record_audit_entry(entry.with_actor(actor.map(|login| login.audit_principal())))
         })
     }
+}
+
+/// Returns the id of `key`, and if it is the active version, those of the other versions that the caller can see.
+fn list_named_versions(store: &Store, access: Access<'_>, key: &DecryptedObject) -> Result<Vec<Id>> {
+    let id = key.header.id;
+    let series = Id::parse(&version::series(key.key.object())).unwrap_or(id);
+    let active = load_for_series(store, series)?.and_then(|record| record.active_for(id.0));
+    let mut versions = vec![id];
+    if let Some(login) = access.login.filter(|_| active.map_or(series, |active| Id(active.id)) == id) {
+        for header in load_version_headers(store, &[key.header.owner], series)? {
+            versions.extend(store.load_key(header.id, login.user)?.map(|_| header.id));
+        }
+    }
+    Ok(versions)
 }
 
 fn warn_if_unaudited<T>(result: Result<T>) {
