@@ -61,8 +61,8 @@ impl Replica<'_> {
         self.apply_page(epochs.kvs, &mut seen)?;
         self.check_still_member_with_current_key()?;
         let count = self.read_pages(client, header.revision, &mut seen, progress).await?;
-        if was_member && last_read.etcd_cluster_id == header.cluster_id && self.member.signers.len() > 1 {
-            self.etcd.record_missed_changes(last_read.revision);
+        if was_member && last_read.etcd_cluster_id == header.cluster_id {
+            self.record_missed_changes(last_read.revision)?;
         }
         if reason.is_some() {
             self.resend_missing_records(&seen)?;

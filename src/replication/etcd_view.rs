@@ -3,10 +3,10 @@
 use super::compaction::CompactionSchedule;
 use super::directory::DirectoryProgress;
 use super::epoch_conflict::EpochConflict;
+use super::missed_changes::MissedChanges;
 use super::restore_detection::EtcdWitness;
 use super::wire::ValueRejection;
 use std::collections::{BTreeMap, HashMap};
-use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_store::{RecordHeader, RecordKind, ReplicationPosition, Store};
@@ -30,8 +30,7 @@ pub(crate) struct EtcdView {
     /// The records whose values in etcd were rejected because a removed host has signed them. The members sign them
     /// again when they re-encrypt them for the next epoch. Each has its revision.
     pub(crate) signed_by_removed: HashMap<Id, i64>,
-    /// Those of them that changed while this host was away, and when it found them.
-    missed_changes: Option<(Vec<Id>, Instant)>,
+    pub(crate) missed_changes: MissedChanges,
     /// The revision at which etcd has the tombstone of each removed member.
     removal_revisions: HashMap<Id, i64>,
     /// The revision of the epoch record that was read or written last.
@@ -67,7 +66,7 @@ impl EtcdView {
             record_signers: BTreeMap::new(),
             unsendable: BTreeMap::new(),
             signed_by_removed: HashMap::new(),
-            missed_changes: None,
+            missed_changes: MissedChanges::load(store)?,
             removal_revisions: HashMap::new(),
             epoch_revision: 0,
             saw_unknown_signer: false,
@@ -114,23 +113,6 @@ impl EtcdView {
     /// followed that removal yet.
     pub(crate) fn predates_removal(&self, signer: Id, revision: i64) -> bool {
         self.removal_revisions.get(&signer).is_none_or(|removal| revision.min(self.epoch_revision) < *removal)
-    }
-
-    /// Notes which values of removed hosts are newer than the revision at which this host last read etcd.
-    pub(crate) fn record_missed_changes(&mut self, last_read: i64) {
-        let missed = self.signed_by_removed.iter().filter(|(_, revision)| **revision > last_read);
-        let missed: Vec<Id> = missed.map(|(id, _)| *id).collect();
-        if !missed.is_empty() {
-            self.missed_changes = Some((missed, Instant::now()));
-        }
-    }
-
-    /// Returns whether another member may still sign a missed change again. One that no member has never arrives.
-    pub(crate) fn awaits_missed_changes(&self) -> bool {
-        const MAX_WAIT: Duration = Duration::from_secs(60);
-        self.missed_changes.as_ref().is_some_and(|(ids, since)| {
-            since.elapsed() < MAX_WAIT && ids.iter().any(|id| self.signed_by_removed.contains_key(id))
-        })
     }
 
     /// Notes the reason why an etcd value was rejected, if that reason may go away, so that the value is read again

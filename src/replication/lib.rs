@@ -20,6 +20,7 @@
 //! | `catch_up`, `pages` | read the changes since this host was last connected, page by page |
 //! | `restore_detection` | detects that etcd was restored from an older snapshot |
 //! | `join`, `epochs` | admit new hosts; rotate the cluster's keys, which locks out a removed host |
+//! | `missed_changes` | tracks what a removed host changed while this one was away |
 //! | `reencryption`, `epoch_conflict` | move all records to a new epoch; track an epoch that has begun twice |
 //! | `directory` | signs the member lists that remote clients follow; a removed host's last signature |
 //! | `member_records` | member records and removals that hosts with a managed etcd send each other directly |
@@ -71,6 +72,7 @@ pub mod join;
 mod lag;
 pub mod member_records;
 mod membership;
+mod missed_changes;
 mod name_lookup;
 mod pages;
 mod peer_monitor;

@@ -104,6 +104,9 @@ impl Replica<'_> {
             let is_self_signed = value.get(..16) == Some(&id.0);
             if let (Ok(row), Some(signer)) = (&record, value.first_chunk()) {
                 self.etcd.record_signer(&row.record.header, Id(*signer));
+                if Id(*signer) != self.member.signer.id {
+                    self.etcd.missed_changes.records.remove(&id);
+                }
             }
             let is_unread = revision > self.etcd.position.revision;
             incoming.push(IncomingRecord { id, revision, record, is_self_signed, is_unread });

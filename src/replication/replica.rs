@@ -64,10 +64,9 @@ impl<'a> Replica<'a> {
     /// Returns why this host may lack changes although it has read all of etcd, as a clause.
     pub(crate) fn find_doubt(&self) -> Option<String> {
         let gap = "its etcd lacks revisions that other members have applied";
-        let missed = "it has missed changes of a removed host, which another member must sign again";
         self.describe_epoch_conflict()
             .or_else(|| self.report.metrics.has_revision_gap.then(|| gap.into()))
-            .or_else(|| self.etcd.awaits_missed_changes().then(|| missed.into()))
+            .or_else(|| self.describe_missed_changes())
     }
 
     /// Fails if this host was removed from the cluster, or lacks the secret of the current epoch (cluster key

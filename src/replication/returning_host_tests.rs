@@ -107,9 +107,10 @@ fn host_is_in_doubt_until_a_removed_hosts_missed_change_is_signed_again() {
     returning.apply_changes(vec![KeyChange { revision: 6, ..encode(first, member) }]).unwrap();
     returning.apply_changes(vec![missed]).unwrap();
     for (last_read, is_in_doubt) in [(5, false), (4, true)] {
-        returning.etcd.record_missed_changes(last_read);
+        returning.record_missed_changes(last_read).unwrap();
         assert_eq!(returning.find_doubt().is_some(), is_in_doubt, "{last_read}");
     }
+    assert!(open_replica(&hosts.tokens[2]).find_doubt().is_some(), "after a restart");
     returning.apply_changes(vec![KeyChange { revision: 7, ..encode(first, officer.user) }]).unwrap();
     assert_eq!(returning.find_doubt(), None);
 }

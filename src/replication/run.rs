@@ -509,6 +509,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         let position = self.host.etcd.position;
         self.host.save_position(position)?;
         self.host.save_epoch_conflict()?;
+        self.host.forget_settled_changes()?;
         let revision = self.host.report.metrics.etcd_revision;
         self.host.etcd.compaction.compact(client, revision).await?;
         self.exchange_statuses(client, published).await?;

@@ -201,6 +201,7 @@ pub(crate) async fn compare_digests(host: &mut Replica<'_>, client: &mut EtcdCli
         let now = Moment { now: Instant::now(), time: strongroom_base::time::unix_now() };
         if is_equal == Some(true) && !host.has_epoch_conflict() {
             host.etcd.epoch_conflict.members.remove(&member);
+            host.etcd.missed_changes.equal_members.insert(member);
         }
         host.report.peers.record_comparison(member, is_equal, began.elapsed(), now);
     }

@@ -193,6 +193,7 @@ impl HostSetup {
         let began = boot_clock();
         // A host stays fresh for seconds after its former service or agent has stopped.
         let is_new = !matches!(self.listener, Listener::Nobody) || self.was_external() || self.unit.is_some();
+        let mut last_count = None;
         self.wait_until("this host is not in sync with its cluster", || {
             let freshness = token.freshness();
             let status = sync_lock::read_status(token.path()).unwrap_or_default();
@@ -207,7 +208,17 @@ impl HostSetup {
             match freshness.stale_reason {
                 None if is_confirmed => Ok(()),
                 None => Err("etcd has not confirmed its state yet".into()),
-                Some(reason) => Err(reason.to_string().into()),
+                // The records may still be arriving from a member.
+                Some(reason) => {
+                    let (_, count) =
+                        token.store().and_then(|store| store.digest_summary()).unwrap_or_default();
+                    let is_receiving = last_count.replace(count).is_some_and(|last| count > last);
+                    Err(if is_receiving {
+                        WaitReason { text: format!("{reason}; it has {count} records"), shows_progress: true }
+                    } else {
+                        reason.to_string().into()
+                    })
+                }
             }
         })
     }

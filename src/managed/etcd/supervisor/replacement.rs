@@ -175,7 +175,10 @@ impl Rounds {
         let (own, is_joining) = (self.own.to_string(), self.local.generation().is_none());
         for peer in self.peers.list().into_iter().filter(|peer| peer.responds) {
             let report = peer.report.unwrap_or_default();
-            let sender = (!is_joining && !report.has_hung_disk).then(|| peer.id.to_string());
+            // A new host may join while the founder is still uploading a large token.
+            let is_uploading = report.is_voter() && report.has_sent_records == Some(false);
+            let sender =
+                ((!is_joining || is_uploading) && !report.has_hung_disk).then(|| peer.id.to_string());
             self.local
                 .await_members(report.awaited.into_iter().filter(|member| *member != own).chain(sender));
         }
