@@ -59,7 +59,10 @@ fn build_staging_error(error: Error) -> Failure {
 /// Explains why the token did not write a backup. The token logs the underlying cause separately.
 pub fn build_backup_creation_error(error: Error) -> Failure {
     let next = match error {
-        Error::DeviceMemory => "free some disk space, or choose another directory with --folder.",
+        Error::DeviceMemory => {
+            "free some disk space, or choose another directory with --folder. The token's own disk needs space too, \
+             for the audit entry."
+        }
         Error::DeviceError => {
             "run `strongroom verify` to find out what is wrong with the token; no backup file was left behind."
         }

@@ -127,6 +127,10 @@ impl Store {
     /// Returns whether a failed login could be recorded now, because reserve or free space remains. Refills the reserve
     /// if possible.
     pub fn can_record_failed_login(&self) -> bool {
+        // SQLite may have to create its log, and the reserve holds no inode for that.
+        if statvfs(self.connector.resolved_path()).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail == 0) {
+            return false;
+        }
         self.refill_disk_reserve();
         self.connector.disk_reserve().length() > 0
             || free_disk_space(self.connector.resolved_path()).is_none_or(|free| free >= RESERVE_SIZE)

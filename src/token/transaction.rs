@@ -3,13 +3,16 @@
 use crate::audit::syslog;
 use crate::audit_log::WriteAuditLog;
 use crate::cluster::capacity::is_urgent_record;
+use crate::records::client::parse_logout_counter;
 use crate::replica::majority::{PendingWrite, QuorumReachability, quorum_reachability};
 use crate::replica::write_fence::check_not_fenced;
 use crate::{Token, write_tokens};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_model::config::{ClusterConfig, Durability};
-use strongroom_store::{CommitMode, RecordHeader, ReplicationOutcome, Store, WriteTransaction, sync_lock};
+use strongroom_store::{
+    CommitMode, RecordHeader, RecordKind, ReplicationOutcome, Store, WriteTransaction, sync_lock,
+};
 
 /// How long a revocation waits for this host to catch up with the cluster, before it is committed regardless.
 const REVOCATION_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -124,7 +127,14 @@ impl Token {
         if let (Ok(pending_write), false) = (&mut pending_write, pending.is_empty()) {
             // Waiting for another writer of this file says nothing about the majority.
             until += prepared_at.elapsed();
-            check_replicated(await_backlog(pending_write.as_mut(), store, &pending, until, timeout)?)?;
+            let mut outcome = await_backlog(pending_write.as_mut(), store, &pending, until, timeout)?;
+            // A new password stands even if one of the objects that were re-encrypted for it loses a conflict.
+            if outcome == ReplicationOutcome::Overruled
+                && let Some(user) = find_renewed_user(&pending)
+            {
+                outcome = pending_write.await_outcome(store, &[user], Instant::now() + timeout)?;
+            }
+            check_replicated(outcome)?;
         }
         Ok(result)
     }
@@ -230,6 +240,12 @@ fn await_backlog(
         }
         (queued.start, until) = (sent_up_to, Instant::now() + timeout);
     }
+}
+
+/// Returns the user whose keys a transaction has renewed. It begins by ending that user's logins.
+fn find_renewed_user(pending: &[RecordHeader]) -> Option<RecordHeader> {
+    let logged_out: Vec<_> = pending.iter().filter_map(parse_logout_counter).map(|(user, _)| user).collect();
+    pending.iter().copied().find(|header| header.kind == RecordKind::User && logged_out.contains(&header.id))
 }
 
 /// Fails as [`Token::write`] describes.

@@ -332,6 +332,12 @@ fn role_full_disk() {
     let (right, wrong) = (login(PIN, &[]), login(b"a-wrong-one", &[]));
     assert_eq!((right, wrong), (format_code(CKR_DEVICE_MEMORY), format_code(CKR_DEVICE_MEMORY)));
     std::fs::remove_file(disk.path().join("filler")).expect("filler");
-    fixture.open();
+    // A PIN of the form `name:password` that names no user has its own failure count.
+    let session = fixture.open();
+    fixture.module.set_pin(session, PIN, b"abc:secret").expect("C_SetPIN");
     fixture.close();
+    assert_eq!(login(b"abc:secret", &[]), CKR_OK_TEXT);
+    for pin in ["abc:wrong-0", "abc:wrong-1", "abc:wrong-2", "abc:wrong-3", "abc:secret"] {
+        assert_eq!(login(pin.as_bytes(), &[]), format_code(CKR_PIN_INCORRECT), "{pin}");
+    }
 }

@@ -130,6 +130,12 @@ impl Run for Restore {
         let restored = token.restore_backup(access, file, &secret, scope, options, on_progress);
         progress.finish();
         let restored = restored.map_err(|error| match error {
+            Error::DeviceMemory | Error::TokenWriteProtected | Error::FunctionFailed | Error::Pending
+                if self.merge && matches!(scope, RestoreScope::Whole) =>
+            {
+                failure!("{}: the merge has not finished, but may have stored some records.", file.display())
+                    .hint("correct the cause above, and repeat the merge.")
+            }
             // Either of the two may be the damaged one.
             Error::DeviceError | Error::EncryptedDataInvalid if is_restorable(file, &secret) => match officer
             {

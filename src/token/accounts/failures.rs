@@ -174,7 +174,8 @@ impl Token {
             (Some(FailureSource::for_unknown_user_names()), self.config.max_failures);
         let counter = FailureCounter::new(store, user.clone(), source, max_failures)?;
         let mut new_failure = None;
-        if counter.source_failure_count() < max_failures {
+        let unwritten = self.verifiers.read().count_unwritten_failures(&counter);
+        if counter.source_failure_count() as usize + unwritten < max_failures as usize {
             let kek = self.derive_password_kek(store, user, pin)?.kek;
             if UserKeys::can_unwrap(&kek, &user.wrapped_keys) {
                 if counter.source_failure_count() > 0 && !store.read_only() {
@@ -201,7 +202,7 @@ impl Token {
         let Some(tag) = new_failure.filter(|_| !store.read_only()) else {
             return self.reject_login(store, target, error);
         };
-        self.write(store, WriteDurability::OnDisk, |change| {
+        let written = self.write_failure_count(store, |change| {
             let mut counter = FailureCounter::new(change, user.clone(), source, max_failures)?;
             counter.add(tag);
             counter.save_local_failures(change)?;
@@ -209,7 +210,8 @@ impl Token {
                 build_login_failed_entry(target.audit_principal(), Error::PinIncorrect)
                     .detail("counted", false),
             )
-        })?;
+        });
+        written.inspect_err(|_| self.verifiers.write().add_unwritten_failures(&counter, [tag]))?;
         Err(error)
     }
 }

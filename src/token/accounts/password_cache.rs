@@ -159,6 +159,10 @@ impl PasswordCache {
         self.unwritten.remove(&unwritten_failures_key(counter)).unwrap_or_default()
     }
 
+    pub(super) fn count_unwritten_failures(&self, counter: &FailureCounter) -> usize {
+        self.unwritten.get(&unwritten_failures_key(counter)).map_or(0, Vec::len)
+    }
+
     pub(super) fn add_unwritten_failures(
         &mut self,
         counter: &FailureCounter,

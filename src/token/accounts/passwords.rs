@@ -450,7 +450,7 @@ impl Token {
     ///
     /// Fails with `DeviceMemory` when the reserve is exhausted too. `f` must therefore save the user record for any
     /// password, so that correct and wrong ones need the same space and the error does not distinguish them.
-    fn write_failure_count<T>(
+    pub(super) fn write_failure_count<T>(
         &self,
         store: &Store,
         mut f: impl FnMut(&mut WriteTransaction<'_>) -> Result<T>,
