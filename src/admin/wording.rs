@@ -56,8 +56,11 @@ pub fn format_move_aside(token: &Path) -> String {
         }
         aside.set_file_name(format!("previous-token-{number}"));
     }
+    // The next token shares the seal key, and may replace or delete it.
+    let seal = Some(token.with_extension("seal")).filter(|seal| seal.exists());
+    let copy = seal.map(|seal| format!(" && cp -p {} {}", quoted(&seal), quoted(&aside))).unwrap_or_default();
     format!(
-        "mkdir {aside} && for f in {file} {file}-wal {file}-shm; do [ ! -e \"$f\" ] || mv \"$f\" {aside}; done",
+        "mkdir {aside} && for f in {file} {file}-wal {file}-shm; do [ ! -e \"$f\" ] || mv \"$f\" {aside}; done{copy}",
         file = quoted(token),
         aside = quoted(&aside)
     )

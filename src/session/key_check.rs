@@ -62,7 +62,8 @@ pub(super) fn look_up_key<T>(
     })
 }
 
-/// Returns whether an error means that the token is unavailable, rather than that the key is unusable.
+/// Returns whether an error means that the token is unavailable, rather than that the key is unusable. A token that was
+/// open is `TokenNotRecognized` only after it was erased.
 fn is_token_unavailable(session: &OpenSession, error: Error) -> bool {
     if error == Error::DeviceError {
         // If the token can be read, it is the key's own record that cannot.
@@ -74,7 +75,6 @@ fn is_token_unavailable(session: &OpenSession, error: Error) -> bool {
             | Error::DeviceMemory
             | Error::FunctionFailed
             | Error::HostMemory
-            | Error::TokenNotRecognized
             | Error::TokenWriteProtected
     )
 }

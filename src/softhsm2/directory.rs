@@ -16,6 +16,7 @@ use strongroom_base::format::hex;
 use strongroom_base::path::parent_directory;
 use strongroom_crypto::Hash;
 use strongroom_model::Id;
+use strongroom_model::backup::{BACKUP_EXTENSION, BackupFile};
 use strongroom_model::config::read_small;
 use strongroom_store::Store;
 
@@ -92,7 +93,7 @@ pub fn slot_number(serial: &str) -> u64 {
     u64::from_str_radix(serial, 16).unwrap_or_default() & 0x7fff_ffff
 }
 
-/// Fails before it deletes a file if the directory itself could not be removed. Subdirectories stay: they have backups.
+/// Fails before it deletes a file if the directory itself could not be removed. Backups and subdirectories stay.
 /// Returns whether running programs have lost the token's keys too.
 pub fn remove_token(config: &DropInConfig, directory: &Path) -> io::Result<bool> {
     check_access(parent_directory(directory), Access::WRITE_OK)?;
@@ -106,9 +107,10 @@ pub fn remove_token(config: &DropInConfig, directory: &Path) -> io::Result<bool>
     let mut is_empty = true;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        match entry.file_type()?.is_dir() {
-            true => is_empty = false,
-            false => fs::remove_file(entry.path())?,
+        if entry.file_type()?.is_dir() || is_backup(&entry.path()) {
+            is_empty = false;
+        } else {
+            fs::remove_file(entry.path())?;
         }
     }
     if is_empty {
@@ -117,16 +119,26 @@ pub fn remove_token(config: &DropInConfig, directory: &Path) -> io::Result<bool>
     Ok(is_erased)
 }
 
-/// Removes what interrupted conversions of this token have left, which has its keys.
-pub(crate) fn remove_drafts(token_directory: &Path, serial: &str) -> io::Result<()> {
+fn is_backup(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == BACKUP_EXTENSION)
+        || path.is_file() && succeeds_without_logging(|| BackupFile::open(path))
+}
+
+/// Returns the unfinished tokens, each with its serial number. Those of interrupted conversions have keys.
+pub fn list_drafts(token_directory: &Path) -> io::Result<Vec<(PathBuf, String)>> {
+    let mut drafts = Vec::new();
     for entry in fs::read_dir(token_directory)? {
         let entry = entry?;
         let name = entry.file_name().as_bytes().strip_prefix(DRAFT_PREFIX.as_bytes()).and_then(Id::parse);
-        if name.is_some_and(|name| serial_of(name) == serial) {
-            fs::remove_dir_all(entry.path())?;
-        }
+        drafts.extend(name.map(|name| (entry.path(), serial_of(name))));
     }
-    Ok(())
+    Ok(drafts)
+}
+
+/// Removes what interrupted conversions of this token have left.
+pub(crate) fn remove_drafts(token_directory: &Path, serial: &str) -> io::Result<()> {
+    let mut own = list_drafts(token_directory)?.into_iter().filter(|(_, other)| other == serial);
+    own.try_for_each(|(path, _)| fs::remove_dir_all(path))
 }
 
 /// The private directory of a token that is being made. It is removed on drop, unless it was published.

@@ -3,9 +3,10 @@ import os
 import re
 import resource
 import shutil
+import time
 import unittest
 
-from harness import DROP_IN, PINS, REAL, Case, Refused, outcome
+from harness import DROP_IN, PINS, REAL, Case, Refused, mechanism, outcome, template
 
 TOOL = "pkcs11-tool --module $MODULE --login --pin 1234"
 GENERATE = f"{TOOL} --keypairgen --key-type EC:prime256v1 --id 01"
@@ -57,6 +58,38 @@ class Directories(Case):
         self.ours.use("Sign", key, "ECDSA")
         self.sh("softhsm2-util --delete-token --token one")
         self.assertRaises(Refused, self.ours.use, "Sign", key, "ECDSA")
+
+    def test_a_running_operation_ends_with_its_deleted_token(self):
+        ours = self.ours
+        ours.make_token()
+        ours.log_in()
+        ours.call("DecryptInit", ours.session, mechanism("AES_ECB"), ours.generate(token=True, value_len=32))
+        ours.output_of("DecryptUpdate", bytes(16), 16)
+        self.sh("softhsm2-util --delete-token --token one")
+        deadline = time.monotonic() + 5
+        with self.assertRaises(Refused):
+            while time.monotonic() < deadline:
+                ours.output_of("DecryptUpdate", bytes(16), 16)
+
+    def test_a_deletion_keeps_backups(self):
+        token = self.ours.make_token()
+        self.sh(f"{BACK_UP}; cp saved {token}; softhsm2-util --delete-token --token one; cmp saved {token}/saved")
+
+    def test_a_token_is_set_aside_with_its_seal_key(self):
+        token = self.ours.make_token()
+        self.sh(f"{BACK_UP}; echo damage | dd of={token}/token.db conv=notrunc")
+        advice = re.search("mkdir.*done", self.sh(f"strongroom --softhsm2-token {token} {RESTORE}", fails=True))[0]
+        self.sh(f"{advice}; cmp {token}/token.seal {token}/previous-token/token.seal")
+
+    def test_triple_des_is_refused_before_its_check_value_is_compared(self):
+        ours = self.ours
+        ours.make_token()
+        ours.log_in()
+        kek = ours.generate(value_len=32, encrypt=False, decrypt=False, sign=False, verify=False)
+        wrapped = ours.output_of("WrapKey", mechanism("AES_KEY_WRAP"), kek, ours.generate(value_len=24, extractable=True))
+        result = outcome(ours.make, "UnwrapKey", ours.session, mechanism("AES_KEY_WRAP"), kek, wrapped, len(wrapped),
+                         *template(CLASS="CKO_SECRET_KEY", key_type="CKK_DES3", check_value=bytes(3)))
+        self.assertEqual(result, "ATTRIBUTE_VALUE_INVALID")
 
     def test_a_certificate_is_imported(self):
         self.ours.make_token()

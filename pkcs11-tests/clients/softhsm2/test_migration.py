@@ -205,6 +205,37 @@ class Migration(Case):
         for text in ["retired key my-a.v1", "expired key my-b"]:
             self.assertIn(text, said)
 
+    def test_a_present_key_with_other_usages_is_named(self):
+        self.real.log_in()
+        self.real.generate(token=True, value_len=32, label=b"key")
+        self.assertNotIn("other usages", self.sh(f"{IMPORT}; {IMPORT}"))
+        self.assertIn("other usages", self.sh(f"strongroom key set-attribute key --name encrypt --value false; {IMPORT}"))
+
+    def test_another_key_with_the_same_label_and_check_value_is_imported(self):
+        self.real.log_in()
+        for number in (2538, 3802):  # As AES keys, both have the check value eeb36d.
+            key = self.real.create("SECRET_KEY", key_type="CKK_AES", token=True, label=b"key", id=number, value=number.to_bytes(16))
+            self.assertEqual(self.outcomes(), ["imported"])
+            self.real.call("DestroyObject", self.real.session, key)
+
+    def test_an_import_revives_no_key_that_was_received_by_transfer(self):
+        self.real.sh(f"{TOOL} --keygen --key-type AES:16 --private --label key")
+        self.sh(f"""strongroom user create bob; {IMPORT} --user bob
+            strongroom key transfer key --to user --user bob; strongroom key suspend key""")
+        self.assertIn("suspended key key", self.sh(IMPORT, fails=True))
+
+    def test_an_import_revives_no_key_without_a_check_value(self):
+        self.real.sh(f"{TOOL} --keygen --key-type AES:16 --private --label key")
+        self.sh(IMPORT)
+        self.ordinary.log_in()
+        self.ordinary.call("SetAttributeValue", self.ordinary.session, *self.ordinary.find(label=b"key"), *template(check_value=b""))
+        self.sh("strongroom key suspend key")
+        self.assertIn("suspended key key", self.sh(IMPORT, fails=True))
+
+    def test_a_conversion_names_the_draft_of_another_token(self):
+        draft = ".strongroom-01234567-89ab-cdef-0123-456789abcdef"
+        self.assertIn(f"{draft} is an unfinished token", self.sh(f"mkdir tokens/{draft}; {CONVERT}"))
+
     def test_a_conversion_keeps_acls(self):
         self.sh("chmod -R go= tokens; setfacl -R -m user:7002:rwX tokens/*")
         expected = self.sh("getfacl --omit-header tokens/*/{.,token.object,token.object}")

@@ -86,6 +86,12 @@ impl Run for ConvertTokens {
                 other.display()
             ));
         }
+        for (draft, _) in directory::list_drafts(parent_directory(&tokens[0].directory)).unwrap_or_default() {
+            queue_notice(format!(
+                "Warning: {} is an unfinished token, and may have keys. Delete it, unless a conversion is running.",
+                draft.display()
+            ));
+        }
         Ok(Output::rows("tokens", rows))
     }
 }

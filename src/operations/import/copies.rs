@@ -14,6 +14,7 @@ use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_keyfile::validation::validate_public_key;
 use strongroom_model::key_state::{KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now};
+use strongroom_model::object::attribute::USAGES;
 use strongroom_model::object::source::ObjectSource;
 use strongroom_model::object::{Object, Template, Value, check_value};
 use strongroom_model::x509::Certificate;
@@ -28,11 +29,26 @@ struct ObjectNames {
     id: Vec<u8>,
 }
 
+impl ObjectNames {
+    fn is_version_of(&self, first: &ObjectNames) -> bool {
+        self.extends(first) && matches!(self.label[first.label.len()..], [] | [b'.', b'v', ..])
+    }
+
+    /// A rotation appends a suffix to both.
+    fn extends(&self, earlier: &ObjectNames) -> bool {
+        self.label.starts_with(&earlier.label) && self.id.starts_with(&earlier.id)
+    }
+}
+
+#[derive(Clone)]
 struct ExistingObject {
     names: ObjectNames,
     state: KeyState,
+    /// The values of [`USAGES`].
+    usages: Vec<bool>,
     /// Whether a source has exactly these names, so that no other may count as renamed to them.
     is_reserved: bool,
+    /// A key from another user begins as matched: it stands for no source, but its restrictions count.
     is_matched: bool,
 }
 
@@ -55,14 +71,17 @@ impl<'a> ObjectCopier<'a> {
         for class in [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY, CKO_CERTIFICATE, CKO_DATA] {
             let kinds = [
                 &STATE_ATTRIBUTES[..],
+                &USAGES,
                 &[CKA_LABEL, CKA_ID],
                 identifying_attributes(class),
                 &ObjectSource::ATTRIBUTES,
             ]
             .concat();
             let (rows, _) = session.list(search_template(class, &[]), kinds, usize::MAX)?;
-            for row in rows.iter().filter(|row| ObjectSource::from_row(row).is_stored_by(&user)) {
-                let Some([label, id, content @ .., _, _]) = row.get(STATE_ATTRIBUTES.len()..) else {
+            for row in rows.iter().filter(|row| *ObjectSource::from_row(row).owner() == user) {
+                let rest =
+                    row.get(STATE_ATTRIBUTES.len()..).and_then(|rest| rest.split_at_checked(USAGES.len()));
+                let Some((usages, [label, id, content @ .., _, _])) = rest else {
                     continue;
                 };
                 let names = ObjectNames { label: to_bytes(label), id: to_bytes(id) };
@@ -70,7 +89,8 @@ impl<'a> ObjectCopier<'a> {
                     names,
                     state: compute_key_state(row, today),
                     is_reserved: false,
-                    is_matched: false,
+                    is_matched: !ObjectSource::from_row(row).is_stored_by(&user),
+                    usages: usages.iter().map(|usage| *usage == Ok(Value::Bool(true))).collect(),
                 });
             }
         }
@@ -82,7 +102,9 @@ impl<'a> ObjectCopier<'a> {
     pub fn announce(&mut self, object: &Object) {
         let names = self.choose_names(object);
         let mut candidates = self.existing.get_mut(&content_key_of(object)).into_iter().flatten();
-        if let Some(stored) = candidates.find(|stored| !stored.is_reserved && stored.names == names) {
+        if let Some(stored) =
+            candidates.find(|stored| !stored.is_matched && !stored.is_reserved && stored.names == names)
+        {
             stored.is_reserved = true;
         }
     }
@@ -96,8 +118,20 @@ impl<'a> ObjectCopier<'a> {
             id,
             ..ImportResult::default()
         };
-        if let Some(existing) = self.take_match(object, &names).map(report) {
+        if let Some(stored) = self.take_match(object, &names) {
+            let mut existing = report(stored.names);
             if is_key {
+                let is_as_source = self.options.attributes.is_empty() && self.approvers.is_empty();
+                if is_as_source
+                    && stored.state == KeyState::InUse
+                    && stored.usages != USAGES.map(|usage| object.flag(usage))
+                {
+                    existing.notes.push(format!(
+                        "Warning: {} is there already, but with other usages than its source. To get those, delete it and \
+                         import it again.",
+                        existing.label
+                    ));
+                }
                 self.options.closing.check_existing_key(self.session, &existing.label)?;
             }
             return Ok(ImportResult { present: true, ..existing });
@@ -160,14 +194,14 @@ impl<'a> ObjectCopier<'a> {
     }
 
     /// A stored object may have been renamed or rotated since. But a check value has only 24 bits, so a secret key must
-    /// also have kept its id or the beginning of its label.
-    fn take_match(&mut self, object: &Object, names: &ObjectNames) -> Option<ObjectNames> {
+    /// also have kept its id, or the beginnings of its label and id.
+    fn take_match(&mut self, object: &Object, names: &ObjectNames) -> Option<ExistingObject> {
         let class = object.class();
         let candidates = self.existing.get_mut(&content_key_of(object))?;
         let is_renamed = |stored: &ObjectNames| match class {
             CKO_SECRET_KEY => {
                 !names.id.is_empty() && stored.id == names.id
-                    || !names.label.is_empty() && stored.label.starts_with(&names.label)
+                    || !names.label.is_empty() && stored.extends(names)
             }
             _ => class != CKO_DATA,
         };
@@ -180,7 +214,7 @@ impl<'a> ObjectCopier<'a> {
                     .position(|stored| !stored.is_matched && !stored.is_reserved && is_renamed(&stored.names))
             })?;
         candidates[position].is_matched = true;
-        Some(candidates[position].names.clone())
+        Some(candidates[position].clone())
     }
 
     /// Refuses a copy that would undo a key's restrictions, and warns of each secret key that may be this one renamed.
@@ -192,7 +226,16 @@ impl<'a> ObjectCopier<'a> {
         let is_secret = object.class() == CKO_SECRET_KEY;
         let evidence = if is_secret { "check value" } else { "public key" };
         let own = String::from_utf8_lossy(object.bytes(CKA_LABEL));
-        for stored in self.existing.get(&content_key_of(object)).into_iter().flatten() {
+        let mut content = content_key_of(object);
+        let same = self.existing.get(&content).into_iter().flatten().map(|stored| (stored, evidence));
+        // A program may have emptied the check value, which is the last identifying attribute.
+        content.1.pop();
+        content.1.push(Hash::Sha256.digest(&[]));
+        let names = self.choose_names(object);
+        let unchecked = self.existing.get(&content).into_iter().flatten();
+        let unchecked =
+            unchecked.filter(|stored| stored.names.is_version_of(&names)).map(|stored| (stored, "name"));
+        for (stored, evidence) in same.chain(unchecked) {
             let label = String::from_utf8_lossy(&stored.names.label);
             if let Some(state) = name_restricted_state(stored.state) {
                 return Err(failure!("It has the {evidence} of the {state} key {label}.").hint(
@@ -201,7 +244,7 @@ impl<'a> ObjectCopier<'a> {
             }
             if is_secret && !stored.is_matched && !stored.is_reserved {
                 warnings.push(format!(
-                    "Warning: {own} has the check value of {label}, and is probably the same key."
+                    "Warning: {own} has the {evidence} of {label}, and is probably the same key."
                 ));
             }
         }
