@@ -45,7 +45,7 @@ impl Execute<InviteClient> for Host<'_> {
         let lifetime = period.map(|period| ClientLifetime { period, renews: request.renews });
         token.invite_client(self.access(), name, &request.users, lifetime, &invitation.code).map_err(
             |error| match error {
-                Error::ActionProhibited => failure!("A client named {name} already exists.")
+                Error::ActionProhibited if count_named(token, name) > 0 => failure!("A client named {name} already exists.")
                     .hint(hint!("to extend its access, run `strongroom serve renew {name} --for TIME`; with --renew, it then renews \
                          itself. For another machine, choose another name, or run `strongroom serve revoke {name}` first.", name)),
                 Error::ArgumentsBad => {
@@ -72,6 +72,10 @@ impl Execute<InviteClient> for Host<'_> {
     }
 }
 
+fn count_named(token: &strongroom_token::Token, name: &str) -> usize {
+    token.clients().iter().flatten().filter(|client| client.name == name).count()
+}
+
 impl Execute<RenewClient> for Host<'_> {
     fn execute(&mut self, request: RenewClient) -> CommandResult {
         let (token, name, period) = (self.token, &request.name, read_period(request.seconds)?);
@@ -79,10 +83,12 @@ impl Execute<RenewClient> for Host<'_> {
             token.renew_client(self.access(), name, period, request.renews).map_err(|error| match error {
                 Error::ArgumentsBad => failure!("There is no enrolled client {name}.")
                     .hint("run `strongroom serve clients` to list the clients."),
-                Error::ActionProhibited => failure!("Several clients are called {name}.").hint(hint!(
-                    "run `strongroom serve revoke {name}`, and enrol each of them under its own name.",
-                    name
-                )),
+                Error::ActionProhibited if count_named(token, name) > 1 => {
+                    failure!("Several clients are called {name}.").hint(hint!(
+                        "run `strongroom serve revoke {name}`, and enrol each of them under its own name.",
+                        name
+                    ))
+                }
                 Error::TemplateIncomplete => usage!("No period is stored for {name}.")
                     .hint("specify how long it has access with --for."),
                 other => other.into(),

@@ -55,6 +55,20 @@ fn refuse(error: Error, switch: AllowSwitch, reason: std::fmt::Arguments<'_>) ->
     error.because(format_args!("{reason} ({})", switch.advice()))
 }
 
+/// Refuses a new key's type before it gets its value. Otherwise the outcome of comparing its check value would leak the
+/// result of a weak cipher under a hidden key.
+pub fn check_key_type(new: &Object, allowed: AllowedSwitches) -> Result<()> {
+    const SWITCH: AllowSwitch = AllowSwitch::TripleDes;
+    if new.key_type() == Some(CKK_DES3) && !allowed.has(SWITCH) {
+        return Err(refuse(
+            Error::AttributeValueInvalid,
+            SWITCH,
+            format_args!("triple DES keys are not accepted"),
+        ));
+    }
+    Ok(())
+}
+
 /// Flow 1: the key of a cipher or MAC on the caller's data.
 ///
 /// Condition: The key wraps nothing sensitive, and is not a key of flow 5, except a TLS master secret with TLS's own MAC.

@@ -21,6 +21,7 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_crypto::derive::AgreementKdf;
+use strongroom_crypto::guarded::heap;
 use strongroom_model::mechanism::params::{BytesOrKey, Iv, Prf};
 use strongroom_model::mechanism::{self, GcmParams, Mechanism, ParamShape, Params};
 
@@ -234,8 +235,14 @@ unsafe fn read_struct<T: Copy>(pointer: *const u8, length: CK_ULONG) -> Result<T
 
 /// Copies the bytes that a field of a parameter points to.
 unsafe fn copy_bytes(pointer: *const u8, length: CK_ULONG) -> Result<Vec<u8>> {
+    const MAX_UNCHECKED_FIELD_LENGTH: usize = 4096;
     // SAFETY: the caller guarantees that `pointer` is NULL or valid for `length` bytes.
-    Ok(unsafe { borrow_bytes(pointer, length)? }.to_vec())
+    let field = unsafe { borrow_bytes(pointer, length)? };
+    // Many fields of one request can name the same bytes.
+    if field.len() > MAX_UNCHECKED_FIELD_LENGTH {
+        heap::check_allocation(field.len())?;
+    }
+    Ok(field.to_vec())
 }
 
 /// Borrows the bytes that a field of a parameter points to.
@@ -316,9 +323,6 @@ unsafe fn read_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -
             ParamShape::Ctr => {
                 let input: CK_AES_CTR_PARAMS = read_struct(pointer, length)?;
                 let counter_bits = to_usize_within_param_limit(input.ulCounterBits)? as u32;
-                if !(1..=128).contains(&counter_bits) {
-                    return Err(Error::MechanismParamInvalid);
-                }
                 Ok(Params::Ctr { counter_bits, block: input.cb })
             }
             ParamShape::Ecdh => {
@@ -398,8 +402,7 @@ unsafe fn read_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -
             }
             ParamShape::HashSignContext => {
                 let input: CK_HASH_SIGN_ADDITIONAL_CONTEXT = read_struct(pointer, length)?;
-                let hash = hash_from_mechanism(input.hash).ok().filter(|hash| hash.is_sha2_or_sha3());
-                let hash = hash.ok_or(Error::MechanismParamInvalid)?;
+                let hash = hash_from_mechanism(input.hash).map_err(|_| Error::MechanismParamInvalid)?;
                 read_sign_context(input.hedgeVariant, input.pContext, input.ulContextLen, Some(hash))
             }
             _ => Err(Error::MechanismParamInvalid),

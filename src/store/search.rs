@@ -17,16 +17,16 @@ use strongroom_base::error::{Error, Result};
 pub struct RowId(i64);
 
 impl WriteTransaction<'_> {
-    /// Finds a record id with this prefix. The result is not authenticated until the record is loaded.
-    pub fn find_id_with_prefix(&self, kind: RecordKind, prefix: &[u8]) -> Result<Option<Id>> {
+    /// Finds the record ids with this prefix. The result is not authenticated until the record is loaded.
+    pub fn find_ids_with_prefix(&self, kind: RecordKind, prefix: &[u8]) -> Result<Vec<Id>> {
         let padded_prefix =
             |filler: u8| -> [u8; 16] { std::array::from_fn(|at| prefix.get(at).copied().unwrap_or(filler)) };
-        let query = "SELECT id FROM records WHERE kind = ? AND id BETWEEN ? AND ? LIMIT 1";
-        let mut statement = self.connection.prepare_cached(query).map_err(sql_error)?;
-        statement
-            .query_row(params![kind as u8, padded_prefix(0), padded_prefix(0xff)], |row| row.get(0).map(Id))
-            .optional()
-            .map_err(sql_error)
+        let query = "SELECT id FROM records WHERE kind = ? AND id BETWEEN ? AND ?";
+        crate::change::query_ids(
+            self.connection,
+            query,
+            params![kind as u8, padded_prefix(0), padded_prefix(0xff)],
+        )
     }
 }
 

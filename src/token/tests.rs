@@ -10,6 +10,7 @@ mod end_logins;
 mod epochs;
 mod formats;
 mod host;
+mod idempotent_creation;
 mod key_versions;
 mod resumable_logins;
 mod stored_types;

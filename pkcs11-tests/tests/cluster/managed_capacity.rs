@@ -65,7 +65,9 @@ fn a_user_cannot_fill_etcd_so_far_that_a_lock_is_lost() {
 #[test]
 fn suspensions_overtake_a_new_epoch_that_one_host_writes() {
     const KEY_COUNT: u64 = 3000;
-    let hosts = start_large_cluster(&make_token(KEY_COUNT), None);
+    let token = make_token(KEY_COUNT);
+    assert_join_awaits_the_upload(&token, KEY_COUNT);
+    let hosts = start_large_cluster(&token, None);
     // A restarted host does not know the revisions of etcd's values.
     hosts[0].stop();
     hosts[0].start();
@@ -115,6 +117,16 @@ fn make_token(key_count: u64) -> DiskImage {
     });
     assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
     host.copy_disk()
+}
+
+/// `cluster create` returns while it uploads a large token, but `cluster join` must end with a complete copy.
+fn assert_join_awaits_the_upload(token: &DiskImage, key_count: u64) {
+    let hosts = [NAMES[0], NAMES[1]].map(ManagedHost::new);
+    hosts[0].restore_disk(token);
+    form_cluster(&hosts);
+    hosts[1].kill();
+    let copied = hosts[1].run(&words("key list")).lines().filter(|line| line.starts_with("key-")).count();
+    assert_eq!(copied as u64, key_count, "the join ended with a part of the token");
 }
 
 fn start_large_cluster(token: &DiskImage, program: Option<PathBuf>) -> [ManagedHost; 3] {

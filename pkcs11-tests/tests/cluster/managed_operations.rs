@@ -290,3 +290,26 @@ fn resync_ends_although_a_later_request_has_replaced_its_own() {
         assert!(poll_until_some("the command ends", || command.try_wait().unwrap()).success());
     }
 }
+
+#[test]
+fn password_change_succeeds_although_a_reencrypted_key_loses_a_conflict() {
+    let [a, b, c] = start_cluster();
+    a.run(&cli::words("key create site --type AES-256"));
+    wait_for_tolerance(&a, 1, 3);
+    wait_until_settled(&[&a, &b, &c]);
+    let list_keys = |host: &ManagedHost| host.command(&["key", "list"]).user_password(b"new-password").run();
+    let daemon = c.daemon().unwrap();
+    daemon.signal(libc::SIGSTOP);
+    // Two changes outrank the one with which hsm-c re-encrypts the key.
+    for id in ["0x01", "0x02"] {
+        a.run(&["key", "set-attribute", "site", "--name", "id", "--value", id]);
+    }
+    let mut command = c.command(&["user", "change-password"]);
+    let mut change = command.env("STRONGROOM_NEW_PASSWORD", "new-password").spawn().unwrap();
+    wait_until("hsm-c has stored the password", || list_keys(&c).status.success());
+    daemon.signal(libc::SIGCONT);
+    assert!(change.wait().unwrap().success());
+    wait_until_converged(&[&a, &b, &c]);
+    assert_contains(&c.log(), "lost a conflict");
+    assert_contains(&cli::stdout_of_success(&list_keys(&a)), "site");
+}

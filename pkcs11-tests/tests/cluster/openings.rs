@@ -43,6 +43,8 @@ fn key_opens_at_every_host_unless_its_uses_are_counted() {
     assert_eq!([0, 1].map(signs_at), [true; 2]);
     assert_eq!(run_for_json(&ca, &["key", "close", "root"])["openings"], 2);
     assert_eq!([0, 1].map(signs_at), [false; 2]);
+    let close_at_one = ["key", "close", "root", "--member", &hosts[0].name];
+    assert_contains(&strongroom(&ca, &close_at_one).expect_success(), "root is closed at this host.");
 
     let module = load_client_module(&ca);
     let session = module.user();

@@ -3,7 +3,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
-use pkcs11_tests::params::mechanism;
+use pkcs11_tests::params::{mechanism, with};
 use pkcs11_tests::role;
 use pkcs11_tests::{Module, RW, Result, call, cheap_config, check, resident_bytes};
 use std::path::Path;
@@ -137,6 +137,31 @@ fn role_of_a_small_process() {
     let found = module.find(session, &[bytes(CKA_LABEL, b"kept")]).expect("a search");
     assert_eq!(found.len(), 1, "the stored key should still exist");
     check_in_place_encryption(&module, session, found[0], &mut text);
+    check_repeated_parameter_fields(&module, session, found[0], &mut text[..8 * MIB]);
+}
+
+/// Each field of a parameter is copied, even if all of them point to the same bytes.
+fn check_repeated_parameter_fields(
+    module: &Module,
+    session: CK_SESSION_HANDLE,
+    key: CK_OBJECT_HANDLE,
+    text: &mut [u8],
+) {
+    let field = CK_PRF_DATA_PARAM {
+        type_: CK_SP800_108_BYTE_ARRAY,
+        pValue: text.as_mut_ptr().cast(),
+        ulValueLen: text.len() as CK_ULONG,
+    };
+    let mut fields = [field; 64];
+    let parameter = CK_SP800_108_KDF_PARAMS {
+        prfType: CKM_SHA256_HMAC,
+        ulNumberOfDataParams: fields.len() as CK_ULONG,
+        pDataParams: fields.as_mut_ptr(),
+        ulAdditionalDerivedKeys: 0,
+        pAdditionalDerivedKeys: null_mut(),
+    };
+    let mut kdf = with(CKM_SP800_108_COUNTER_KDF, parameter);
+    assert_eq!(call!(module, C_DeriveKey, session, &mut kdf, key, null_mut(), 0, &mut 0), CKR_HOST_MEMORY);
 }
 
 /// Encrypts in place, which needs a copy of the input. If that cannot be allocated, the call fails and the operation

@@ -10,8 +10,10 @@ use strongroom_client::admin::Session;
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, ApproverKeyFile, ApproverSecret, Named, Statement, acts};
 use strongroom_model::config::Config;
+use strongroom_model::token::Role;
 use strongroom_protocol::admin::report::{Failure, Report};
 use strongroom_protocol::admin::requests::approvals::{ApproveRequest, ListRequests};
+use strongroom_protocol::admin::requests::service::{InviteClient, RenewClient};
 use strongroom_protocol::admin::requests::{self, AdminRequest};
 
 #[track_caller]
@@ -313,4 +315,18 @@ fn requests_are_bounded_and_cancelled_only_by_their_requester_or_an_officer() {
     assert_contains(&as_eve(&["quorum", "cancel", &remedy]).expect_failure(), "only the client desk");
     token.desk.run(&["quorum", "cancel", &remedy]);
     assert_eq!(token.local.audit_events("approval-canceled").len(), 2);
+}
+
+#[test]
+fn missing_approval_is_not_reported_as_a_conflict_of_client_names() {
+    let (token, people) = start_with_quorum();
+    let officer = RawApprover::connect(&token.desk, &people, "alice");
+    officer.session.login(Role::Officer, "so", pkcs11_tests::SO_PIN).expect("a login");
+    let (hosts, seconds) = (vec![token.host.address.to_string()], Some(999));
+    let invite = InviteClient { name: "new".into(), users: vec!["so".into()], hosts, seconds, renews: false };
+    let renew = RenewClient { name: "desk".into(), seconds, renews: None };
+    for result in [officer.send(invite), officer.send(renew)] {
+        let message = result.map(drop).expect_err("a refusal");
+        assert!(!message.contains("already exists") && !message.contains("Several clients"), "{message}");
+    }
 }

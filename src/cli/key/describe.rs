@@ -16,7 +16,9 @@ use strongroom_client::admin::Session;
 use strongroom_crypto::{Curve, Edwards, Hash, Montgomery};
 use strongroom_keyfile::names::curve_name;
 use strongroom_keyfile::pem;
-use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_RECIPE_UNMET, Value};
+use strongroom_model::object::attribute::{
+    AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_RECIPE_UNMET, Value,
+};
 use strongroom_model::recipe::RecipeRequirement;
 use strongroom_model::token::Handle;
 use strongroom_operations::key::approvers::NamedApprovers;
@@ -59,6 +61,8 @@ pub(crate) struct KeyDetails {
     local: Option<bool>,
     modifiable: Option<bool>,
     destroyable: Option<bool>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    audit_use: bool,
     start_date: String,
     end_date: String,
     allowed_mechanisms: String,
@@ -162,7 +166,7 @@ fn build_pkcs11_uri(reader: &DescribedKey<'_>) -> Result<String, Failure> {
 }
 
 /// The attributes that `key info` reads in one call, besides the [`KEY_USAGES`].
-const INFO_ATTRIBUTES: [AttributeType; 23] = [
+const INFO_ATTRIBUTES: [AttributeType; 24] = [
     CKA_ALLOWED_MECHANISMS,
     CKA_ALWAYS_SENSITIVE,
     CKA_CHECK_VALUE,
@@ -182,6 +186,7 @@ const INFO_ATTRIBUTES: [AttributeType; 23] = [
     CKA_PUBLIC_KEY_INFO,
     CKA_SENSITIVE,
     CKA_START_DATE,
+    CKA_STRONGROOM_AUDIT_USE,
     CKA_STRONGROOM_RECIPE_UNMET,
     CKA_TRUSTED,
     CKA_VALUE_LEN,
@@ -294,6 +299,7 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
         local: reader.flag(CKA_LOCAL),
         modifiable: reader.flag(CKA_MODIFIABLE),
         destroyable: reader.flag(CKA_DESTROYABLE),
+        audit_use: reader.flag(CKA_STRONGROOM_AUDIT_USE) == Some(true),
         start_date: reader.format_attribute(CKA_START_DATE),
         end_date: reader.format_attribute(CKA_END_DATE),
         allowed_mechanisms: reader.format_attribute(CKA_ALLOWED_MECHANISMS),

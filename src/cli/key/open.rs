@@ -312,8 +312,9 @@ impl Run for Close {
                  `strongroom key suspend KEY` also closes the key everywhere.",
             ));
         }
+        let scope = if others.is_empty() { "" } else { " at this host" };
         let text = format!(
-            "{name} is closed. Ended {}, and withdrew {}.",
+            "{name} is closed{scope}. Ended {}, and withdrew {}.",
             format_count(openings, "opening"),
             format_count(requests, "request")
         );

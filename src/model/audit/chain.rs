@@ -116,7 +116,7 @@ impl ChainVerifier {
     /// Verifies the next line and returns its entry, or `None` if it cannot be parsed.
     pub fn verify_line(&mut self, line: &[u8]) -> Option<AuditEntry> {
         let previous_unreadable = std::mem::take(&mut self.previous_unreadable);
-        let Some(entry) = AuditEntry::parse(line) else {
+        let Some(entry) = AuditEntry::parse(line).filter(|entry| entry.sequence > 0) else {
             let position = self
                 .expected_sequence()
                 .map_or("the first line".to_owned(), |expected_sequence| format!("line {expected_sequence}"));

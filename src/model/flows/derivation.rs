@@ -108,6 +108,7 @@ impl DerivedBytes {
                 return Err(refuse(Error::TemplateInconsistent, AllowSwitch::Loosening, reason));
             }
         }
+        super::check_key_type(new, allowed)?;
         let mut bytes = std::mem::replace(&mut self.bytes, rest);
         bytes.truncate(length);
         match new.key_type() {

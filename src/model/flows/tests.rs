@@ -75,3 +75,25 @@ fn a_short_nonce_wraps_a_hidden_key_only_under_its_switch() {
     assert_eq!(prepare(strict), Err(Error::MechanismParamInvalid));
     assert_eq!(prepare(strict.with_switch(AllowSwitch::CallerNonceWrap)), Ok(()));
 }
+
+#[test]
+fn derived_bytes_become_a_triple_des_key_only_under_its_switch() {
+    let complete = |allowed| {
+        let (mechanism, base) = (mechanism::find(CKM_SHA256_KEY_DERIVATION)?, aes_key(false));
+        let derivation = Derivation {
+            mechanism,
+            base: &base,
+            inputs: &[],
+            params: &Params::None,
+            length: Some(24),
+            allowed,
+        };
+        let mut derived = mechanism.derive.unwrap()(&derivation)?;
+        let (class, key_type) = (Some(CKO_SECRET_KEY), Some(CKK_DES3));
+        let builder = ObjectBuilder::new(Origin::Unwrapped, class, key_type, Vec::new(), CallerRole::User)?;
+        derived.complete(builder, Some(24), allowed).map(drop)
+    };
+    let strict = AllowedSwitches::default();
+    assert_eq!(complete(strict), Err(Error::AttributeValueInvalid));
+    assert_eq!(complete(strict.with_switch(AllowSwitch::TripleDes)), Ok(()));
+}

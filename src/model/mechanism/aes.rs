@@ -39,7 +39,9 @@ fn start_cbc_pad(key: Arc<Key>, params: Params, direction: Direction) -> Result<
 }
 
 fn start_ctr(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
-    let Params::Ctr { counter_bits, block } = params else { return Err(Error::MechanismParamInvalid) };
+    let Params::Ctr { counter_bits: counter_bits @ 1..=128, block } = params else {
+        return Err(Error::MechanismParamInvalid);
+    };
     let mode = Mode::Ctr { counter_bits };
     let mut cipher = data_key::aes(&key, mode, direction, &block)?;
     Ok(Box::new(StreamMode(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))

@@ -29,7 +29,11 @@ pub(super) fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(K
 pub(super) fn signing_options(params: Params) -> Result<(bool, Vec<u8>, Option<Hash>)> {
     match params {
         Params::None => Ok((false, Vec::new(), None)),
-        Params::SignContext { deterministic, context, hash } => Ok((deterministic, context, hash)),
+        Params::SignContext { deterministic, context, hash }
+            if hash.is_none_or(|hash| hash.is_sha2_or_sha3()) =>
+        {
+            Ok((deterministic, context, hash))
+        }
         _ => Err(Error::MechanismParamInvalid),
     }
 }

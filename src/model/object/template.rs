@@ -360,6 +360,9 @@ fn check_attribute_change(
         return Ok(());
     }
     let officer = caller == CallerRole::Officer;
+    if officer && rule.kind == CKA_TRUSTED && *to == Value::Bool(false) {
+        return Ok(());
+    }
     let one_way = rule.has(rules::READ_ONLY_ONCE_TRUE) && *to == Value::Bool(true)
         || rule.has(rules::READ_ONLY_ONCE_FALSE) && *to == Value::Bool(false);
     let reverts_one_way_flag = rule.has(rules::READ_ONLY_ONCE_TRUE | rules::READ_ONLY_ONCE_FALSE) && !one_way;
@@ -424,7 +427,9 @@ fn apply_changes(object: &Object, mut changes: Template, how: u32, caller: Calle
 /// `ActionProhibited` if the object may not be modified (only an officer may modify a trusted certificate). Returns
 /// `AttributeReadOnly` for a read-only attribute, or for an attempt to revert a one-way attribute.
 pub fn modify(object: &Object, changes: Template, caller: CallerRole) -> Result<Object> {
-    if is_read_only(object, caller) {
+    // The owner must not be able to make an officer's trust permanent.
+    let withdraws_trust = caller == CallerRole::Officer && changes == [(CKA_TRUSTED, Value::Bool(false))];
+    if is_read_only(object, caller) && !withdraws_trust {
         return Err(Error::ActionProhibited);
     }
     apply_changes(object, changes, rules::MODIFIABLE, caller)

@@ -217,7 +217,8 @@ pub fn with_version_series_id(object: &Object) -> Object {
 pub fn retire_with_grace_period(object: &Object, until: [u8; 8]) -> Object {
     let mut old = retire(object);
     let starts_later = matches!(object.get(CKA_START_DATE), Some(Value::Date(Some(first))) if *first > until);
-    if starts_later {
+    // The owner alone can set a closed key's start date, but must not be able to take its usages.
+    if starts_later && !object.is_closed() {
         return old;
     }
     for usage in USAGES_LOST_ON_RETIREMENT {

@@ -2,6 +2,7 @@
 
 use crate::accounts::{reconciliation, second_factor};
 use crate::approvals::{Approved, Authority};
+use crate::audit::syslog;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::closed;
@@ -217,6 +218,7 @@ impl Token {
         let keys = UserKeys::random()?;
         let reset = if policy == ResetPolicy::Keeps { Some(ResetKey::generate_first()?) } else { None };
         let audit_key = PrivateKey::generate()?;
+        let mut lines = Vec::new();
         let store = Store::create(&self.config, |change| {
             let token = change.token_id();
             let header = RecordHeader {
@@ -244,9 +246,13 @@ impl Token {
             let host = host::generate_identity(change)?;
             change.append_audit_entry(audit_entry.detail("appliance", host.fingerprint()))?;
             approved.iter().try_for_each(|approved| change.append_audit_entry(approved.audit_entry()))?;
-            change
-                .append_audit_entry(PendingAuditEntry::of(Event::UserCreated).user(officer.audit_principal()))
+            change.append_audit_entry(
+                PendingAuditEntry::of(Event::UserCreated).user(officer.audit_principal()),
+            )?;
+            lines = change.audit_lines().to_vec();
+            Ok(())
         })?;
+        self.config.audit_syslog.iter().for_each(|socket| syslog::send_audit_lines(socket, &lines));
         self.replace_store(Some(Arc::new(store)));
         Ok(())
     }

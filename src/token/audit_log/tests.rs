@@ -392,6 +392,30 @@ fn syslog_receives_each_line_after_the_commit() {
     assert!(fixture.find_integrity_faults().is_empty());
 }
 
+#[test]
+fn syslog_receives_the_initialisation_of_a_token() {
+    let mut fixture = TokenFixture::new();
+    let socket = fixture.config.path.with_extension("socket");
+    let logger = UnixDatagram::bind(&socket).unwrap();
+    logger.set_nonblocking(true).unwrap();
+    fixture.config.audit_syslog = Some(socket);
+    fixture.open_token().initialize(OFFICER_PIN, "anew").unwrap();
+    let mut bytes = [0; 2048];
+    while !String::from_utf8_lossy(&bytes).contains("token-initialized") {
+        logger.recv(&mut bytes).expect("the entry token-initialized");
+    }
+}
+
+#[test]
+fn entry_with_sequence_zero_is_a_fault_in_an_export() {
+    let mut entry = TokenFixture::new().audit_entries().remove(0);
+    entry.sequence = 0;
+    let export = serde_json::to_string(&entry).unwrap() + "\n";
+    let report =
+        strongroom_model::audit::chain::verify_exported_audit_log(export.as_bytes(), [0; 32]).unwrap();
+    assert!(report.faults.iter().any(|fault| fault == "the first line is not an audit log entry"));
+}
+
 /// Measures the speed of writing and verifying a long audit log. Run it manually: `cargo test --lib -- --ignored
 /// --nocapture long_log`.
 #[test]

@@ -11,6 +11,7 @@ use super::survivors::{RestoreInputs, RestorePath};
 use super::versions::{ObjectLookup, ObjectSelector};
 use super::{notices, two_person};
 use crate::approvals::is_registry_record;
+use crate::audit::syslog;
 use crate::audit_log::WriteAuditLog;
 use crate::backup::restore::BackupInput;
 use crate::backup::survivors::{keep_clients, read_clients_to_keep};
@@ -145,7 +146,8 @@ impl Token {
             let act = build_restore_act(&what, &user_records.contents.header, &[("--force", force)]);
             two_person::raise_formats_for(change, &user_records.contents.header)?;
             let keys = closed::closed_keys_of(change, id)?;
-            self.require_restore_approval(change, officer, act, keys, &user_records.objects, Vec::new())?;
+            let changed = two_person::find_versions_of_others(change, id, &user_records.objects)?;
+            self.require_restore_approval(change, officer, act, keys, &user_records.objects, changed)?;
             let survivors = restore.capture(change)?;
             let removed = if present { remove_user_objects(change, id)? } else { Vec::new() };
             let UserRecords { restriction_rows, objects, .. } = &user_records;
@@ -228,6 +230,7 @@ impl Token {
         let mut restored = RestoreOutcome::default();
         let audit_entry = build_restore_audit_entry(scope_name, path, &contents.header, false);
         let audit_entry = if with_clients { audit_entry.detail("clients", "kept") } else { audit_entry };
+        let mut lines = Vec::new();
         let store = Store::restore(&self.config, &contents.identity, |change| {
             restored = match &part {
                 None => {
@@ -252,8 +255,11 @@ impl Token {
             keys.load_backup_restrictions(change, &restrictions::load_restrictions_rows(change)?)?;
             keys.record_active_versions(change, |_| true, &mut restored)?;
             restored.notices.locked = list_locked_users(change)?.into_iter().map(|user| user.name).collect();
-            name.map_or(Ok(()), |name| clone::create_cloned_cluster(change, name))
+            name.map_or(Ok(()), |name| clone::create_cloned_cluster(change, name))?;
+            lines = change.audit_lines().to_vec();
+            Ok(())
         })?;
+        self.config.audit_syslog.iter().for_each(|socket| syslog::send_audit_lines(socket, &lines));
         self.replace_store(Some(Arc::new(store)));
         Ok(RestoreOutcome { created_token: true, ..restored })
     }

@@ -132,6 +132,28 @@ pub(super) fn list_closed_series(records: &impl ReadRecords) -> Result<BTreeSet<
     Ok(series.into_iter().chain(keys.iter().map(|key| key.record.header.id)).collect())
 }
 
+/// Returns the closed versions that other users own of the keys that a restore of `owner` brings back or replaces.
+pub(super) fn find_versions_of_others(
+    records: &impl ReadRecords,
+    owner: Id,
+    restored: &[RecordRow],
+) -> Result<Vec<RecordRow>> {
+    let mut new = Vec::new();
+    for row in restored.iter().filter(|row| closed::is_closed(records, row)) {
+        let present = records.load(RecordKind::Object, row.record.header.id)?;
+        if present.is_none_or(|present| present.header.owner == owner && present != row.record) {
+            new.push(row);
+        }
+    }
+    let mut series = list_closed_series(records)?;
+    series.retain(|first| new.iter().any(|row| is_version_of(records, row, *first)));
+    let mut keys = closed::closed_keys(records)?;
+    keys.retain(|key| {
+        key.record.header.owner != owner && series.iter().any(|first| is_version_of(records, key, *first))
+    });
+    Ok(keys)
+}
+
 /// Returns whether a merge must skip this record because it would harm a closed key. What a member of the cluster wrote
 /// had the approval that it needed, but what a clone wrote had none for this token. Only a deletion needs approval again,
 /// because `emergency destroy-key` needs none.

@@ -190,7 +190,7 @@ pub(super) fn issue(
         id: line.id(),
         proof_key: line.proof_key().to_vec(),
         name: name.to_owned(),
-        expires: unix_now() + lifetime.as_secs(),
+        expires: if lifetime.is_zero() { 0 } else { unix_now() + lifetime.as_secs() },
         officer: issuer.officer.0,
         officer_last_lock: issuer.last_lock,
         used_by: None,
@@ -246,14 +246,20 @@ impl Token {
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
         let issuer = self.issuer(officer);
         let line = JoinLine { inviter, name: name.to_owned(), code: Id::random()?.0 };
-        self.write_act(&*self.store()?, WriteDurability::OnDisk, |change| {
+        // A lifetime of zero only cancels the earlier line.
+        let write = if lifetime.is_zero() { Token::write } else { Token::write_act };
+        write(self, &*self.store()?, WriteDurability::OnDisk, |change: &mut WriteTransaction<'_>| {
             check_login_valid(change, officer)?;
             if !load_members(change)?.iter().any(|member| Some(member.id) == change.member_id()) {
                 return Err(Error::ActionProhibited.because("this token is not a member of a cluster"));
             }
-            self.require_officers_approval(change, Some(officer), || {
-                acts::MEMBER_INVITE.with(&[&name, &acts::format_seconds(lifetime.as_secs())])
-            })?;
+            if lifetime.is_zero() {
+                self.refuse_while_requesting()?;
+            } else {
+                self.require_officers_approval(change, Some(officer), || {
+                    acts::MEMBER_INVITE.with(&[&name, &acts::format_seconds(lifetime.as_secs())])
+                })?;
+            }
             issue(change, officer, issuer, &line, lifetime)
         })?;
         Ok(line)

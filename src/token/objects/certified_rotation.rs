@@ -140,7 +140,8 @@ impl Token {
         attacks::check_attribute_change(self.relaxed_rules(), key.object(), &retired)?;
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             self.require_keys_approval(change, login, [&old.key, &new.key], &acts::KEY_ROTATE, |act| {
-                act.with("how", format_args!("activate the pending version {to}, and retire version {from}"))
+                let how = format!("activate the pending version {to}, and retire version {from}");
+                act.with("how", super::closed::describe_rotation(&how, &[&old.key, &new.key]))
             })?;
             let audit_entry =
                 PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", to);

@@ -216,6 +216,29 @@ fn write_related_object(
     write_next_revision(change, login, other, object, request.sharing_changes)
 }
 
+/// Writes the changed `object`, even if it is a key whose attributes seem unchanged: an earlier release updates only the
+/// attributes, so they may disagree with the restrictions record.
+fn write_named_object(
+    change: &mut WriteTransaction<'_>,
+    login: &Arc<Login>,
+    found: &DecryptedObject,
+    mut object: Object,
+    request: &ChangeRequest<'_>,
+    was_unreadable: bool,
+) -> Result<()> {
+    let only_suspends = request.sharing_changes.is_empty() && request.changes.is_empty();
+    if only_suspends && object == *found.key.object() && !version::is_rotatable_key(&object) {
+        return Ok(());
+    }
+    if request.changes.iter().all(|(kind, _)| *kind != CKA_END_DATE) && is_retired_version(&object) {
+        keep_end_date(&load_stored_object(change, login, found)?, &mut object);
+    }
+    if was_unreadable && request.changes.iter().all(|(kind, _)| *kind != CKA_EXTRACTABLE) {
+        keep_extractable(&load_stored_object(change, login, found)?, &mut object);
+    }
+    write_next_revision(change, login, found, object, request.sharing_changes)
+}
+
 impl Token {
     /// Implements `C_SetAttributeValue`. Changes to the owner, the sharing and the other attributes are applied
     /// atomically.
@@ -224,6 +247,9 @@ impl Token {
         check_values(&mut sharing_changes)?;
         let (_, key) = self.resolve_handle(access, handle)?;
         sharing_changes.iter().try_for_each(|(kind, _)| rules::read(key.object(), *kind).map(drop))?;
+        if access.login.is_none() && !sharing_changes.is_empty() {
+            return Err(Error::UserNotLoggedIn);
+        }
         self.change_object(access, handle, &self.parse_sharing_changes(&sharing_changes)?, changes)
     }
 
@@ -325,10 +351,11 @@ impl Token {
             }
             _ => {}
         }
+        let is_closed_and_stale = found.key.is_closed() && self.freshness().stale_reason.is_some();
         let written = self.write(&*self.store()?, request.durability(access.session), |change| {
             check_login_valid(change, login)?;
             self.apply_trust_rules(change, login, &found, &object, &request.changes)?;
-            self.require_change_approval(
+            let is_free = self.require_change_approval(
                 change,
                 login,
                 &found,
@@ -354,22 +381,15 @@ impl Token {
                     .fold(audit_entry.object(id), |audit_entry, other| audit_entry.object(Id(*other)));
                 change.audit(access.login, audit_entry)?;
             }
-            // Rewrite a key's record even if its attributes seem unchanged. Suspension is stored twice: in the key's
-            // attributes and in a separate restrictions record. An older Strongroom version updates only the
-            // attributes, so the two may disagree.
-            let only_suspends = request.sharing_changes.is_empty() && request.changes.is_empty();
-            if !only_suspends || object != *found.key.object() || version::is_rotatable_key(&object) {
-                let mut object = object;
-                if request.changes.iter().all(|(kind, _)| *kind != CKA_END_DATE)
-                    && is_retired_version(&object)
-                {
-                    keep_end_date(&load_stored_object(change, login, &found)?, &mut object);
-                }
-                if was_unreadable && request.changes.iter().all(|(kind, _)| *kind != CKA_EXTRACTABLE) {
-                    keep_extractable(&load_stored_object(change, login, &found)?, &mut object);
-                }
-                write_next_revision(change, login, &found, object, request.sharing_changes)?;
+            // A stale host only restricts a closed key. A new record could win against what the approvers have changed.
+            if is_free && is_closed_and_stale {
+                let mut revoked =
+                    access_changes.iter().filter(|(user, shared)| !shared && *user != login.user);
+                return revoked.try_for_each(|(user, _)| {
+                    sharing::audit_access_change(change, login, Event::Unshare, id, *user)
+                });
             }
+            write_named_object(change, login, &found, object, request, was_unreadable)?;
             for other in &others {
                 write_related_object(change, login, other, request, was_unreadable)?;
             }

@@ -22,7 +22,7 @@ pub(crate) use terms::{
 };
 
 use super::changes::load_stored_object;
-use super::rotation::Activation;
+use super::rotation::{Activation, utc_date};
 use super::sharing;
 use crate::approvals::{ApproverGroup, Authority, Registry, find_indispensable};
 use crate::audit::{Event, PendingAuditEntry};
@@ -127,6 +127,13 @@ impl PendingAuditEntry {
     }
 }
 
+/// Completes the argument `how` of a rotation. The owner alone can move an end date into the past, where the new version
+/// drops it.
+pub(super) fn describe_rotation(how: &str, keys: &[&DecryptedObject]) -> String {
+    let has_expired = keys.iter().any(|key| version::is_expired(key.key.object(), utc_date(0)));
+    format!("{how}{}", if has_expired { "; the end date has passed, and is removed" } else { "" })
+}
+
 const ADD_APPROVER_ADVICE: &str = "an officer registers it with `strongroom approver add`";
 
 /// Replaces a new key that names approvers with its stored form.
@@ -209,7 +216,9 @@ impl Token {
             }
         };
         let keys = [old].into_iter().chain(replaced);
-        self.require_keys_approval(change, login, keys, &acts::KEY_ROTATE, |act| act.with("how", how))
+        self.require_keys_approval(change, login, keys, &acts::KEY_ROTATE, |act| {
+            act.with("how", describe_rotation(how, &[old]))
+        })
     }
 
     /// Deals one version of a closed key again, under a new Q, to `needs` of `keys`. The present approvers' approvals carry
@@ -271,7 +280,7 @@ impl Token {
     }
 
     /// Spends the approval that a change to `named`, and with it to the `others`, needs because of the closed keys among them.
-    /// `attributes` includes CKA_STRONGROOM_SUSPENDED.
+    /// `attributes` includes CKA_STRONGROOM_SUSPENDED. Returns true if it needs none.
     pub(in crate::objects) fn require_change_approval(
         &self,
         change: &mut WriteTransaction<'_>,
@@ -280,7 +289,7 @@ impl Token {
         others: &[DecryptedObject],
         attributes: &Template,
         sharing: &[SharingChange],
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let keys = || [named].into_iter().chain(others);
         let mut is_free = true;
         for key in keys().filter(|object| object.key.is_closed()) {
@@ -296,7 +305,7 @@ impl Token {
             is_free &= only_unshares(change, key, sharing)?;
         }
         if is_free {
-            return Ok(());
+            return Ok(true);
         }
         let added =
             sharing.iter().map(|one| if let SharingChange::Share(user) = one { Some(*user) } else { None });
@@ -321,7 +330,8 @@ impl Token {
                     act.with_each("changes", lines)
                 })
             }
-        }
+        }?;
+        Ok(false)
     }
 }
 

@@ -8,7 +8,7 @@
 use crate::objects::handles::IDEMPOTENT_HANDLE_BIT;
 use crate::objects::restrictions;
 use std::cell::Cell;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, random};
 use strongroom_model::Id;
 use strongroom_model::object::Object;
@@ -89,19 +89,34 @@ pub(crate) fn finalize_record_ids<T>(
     change: &WriteTransaction<'_>,
     objects: &mut [(Id, Object, T)],
 ) -> Result<()> {
-    if !has_idempotency_key() || change.member_id().is_some() {
+    if !has_idempotency_key() {
         return Ok(());
     }
     let mut is_retry = None;
     for (id, object, _) in objects.iter_mut().filter(|(_, object, _)| object.is_token()) {
-        let earlier = change.find_id_with_prefix(RecordKind::Object, &id.0[..ID_PREFIX_LENGTH])?;
-        match (*is_retry.get_or_insert(earlier.is_some()), earlier) {
-            (true, Some(earlier)) => *id = earlier,
-            _ => random::fill(&mut id.0[ID_PREFIX_LENGTH..])?,
+        if change.member_id().is_none() {
+            let similar = change.find_ids_with_prefix(RecordKind::Object, &id.0[..ID_PREFIX_LENGTH])?;
+            let earlier = similar.into_iter().find(|id| !restrictions::is_restrictions_record(*id));
+            match (*is_retry.get_or_insert(earlier.is_some()), earlier) {
+                (true, Some(earlier)) => *id = earlier,
+                _ => random::fill(&mut id.0[ID_PREFIX_LENGTH..])?,
+            }
+            object.set_unique_id(id.0);
         }
-        object.set_unique_id(id.0);
+        check_has_own_restrictions(change, *id)?;
     }
     Ok(())
+}
+
+/// A client can search for two ids that name the same restrictions record, through which one key would decide for the other.
+fn check_has_own_restrictions(change: &WriteTransaction<'_>, id: Id) -> Result<()> {
+    let prefix = &id.0[..restrictions::SHARED_ID_PREFIX_LENGTH];
+    let mut similar = change.find_ids_with_prefix(RecordKind::Object, prefix)?;
+    similar.extend(change.find_ids_with_prefix(RecordKind::Gone, prefix)?);
+    if similar.is_empty() || similar.contains(&id) {
+        return Ok(());
+    }
+    Err(Error::FunctionFailed.because("the request's idempotency key leads to the id of another object"))
 }
 
 /// Derives the handle of the next session object that the request creates.

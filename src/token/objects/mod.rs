@@ -29,6 +29,7 @@ use crate::audit_log::WriteAuditLog;
 use crate::objects::sharing::SharingChange;
 use crate::policy::{self, Operation, attacks};
 use crate::records::login::check_login_valid;
+use crate::records::marks::Mark;
 use crate::records::object::{DecryptedObject, owner_of};
 use crate::records::user_keys;
 use crate::transaction::WriteDurability;
@@ -125,6 +126,9 @@ impl Token {
                     |(id, object, sharing_changes)| {
                         if login.role == Role::Officer && object.flag(CKA_TRUSTED) {
                             trusted::record_trust_in_content(change, object)?;
+                        }
+                        if object.flag(CKA_TRUSTED) && object.is_private() {
+                            Mark::TrustedById(*id).raise(change, 1)?;
                         }
                         let owner = Id::NONE;
                         let header =

@@ -161,7 +161,7 @@ impl Token {
                 Key::new(object),
                 requested.terms.clone(),
                 requested.revision,
-                OpeningGrounds::read(change, &approved, requested.terms.client)?,
+                OpeningGrounds::read(change, &approved, requested.terms.client, requested.revision.key_id())?,
             );
             let until = humantime::format_rfc3339_seconds(opening.until);
             let entry = build_audit_entry(Event::KeyOpened, &opening).detail("until", until);

@@ -37,7 +37,7 @@ const RESTRICTIONS_OWNER: Id = Id([0xff; 16]);
 const KEY_DERIVATION_LABEL: &[u8] = b"restrictions";
 
 /// The number of leading bytes that a restrictions record's id shares with its key's id.
-const SHARED_ID_PREFIX_LENGTH: usize = 12;
+pub(super) const SHARED_ID_PREFIX_LENGTH: usize = 12;
 
 /// Computes the four-byte id suffix that identifies a restrictions record. The chance that an ordinary id has this
 /// suffix is one in four billion.

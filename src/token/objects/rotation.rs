@@ -179,7 +179,10 @@ fn generate_next_key_pair(
         template.push((CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())));
     }
     let public_builder = new_builder(template, login)?;
-    let private_builder = new_builder(version::next_version_template(private, utc_date(0))?, login)?;
+    let mut private_template = version::next_version_template(private, utc_date(0))?;
+    // An imported Diffie-Hellman key may have a length that cannot be generated.
+    private_template.retain(|(kind, _)| *kind != CKA_VALUE_BITS);
+    let private_builder = new_builder(private_template, login)?;
     let (public_material, private_material) =
         generate(Params::None, public_builder.attributes(), private_builder.attributes())?;
     let mut new_public = build_generated_object(public_builder, public_material, mechanism)?;

@@ -42,7 +42,7 @@ impl Token {
         let mut copy = template::copy(key.object(), changes, policy::caller_role(access.login))?;
         attacks::check_attribute_change(self.relaxed_rules(), key.object(), &copy)?;
         if copy.is_token() {
-            trusted::link_copy_to_trust(&key, &mut copy);
+            trusted::link_copy_to_trust(&key, &mut copy)?;
         }
         let original = match found {
             _ if copy.is_token() || copy.key_type().is_none() => None,

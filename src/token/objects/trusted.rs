@@ -40,20 +40,21 @@ use strongroom_store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind
 /// Programs can neither read nor set it.
 const CKA_STRONGROOM_TRUSTED_AS: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0017;
 const UNIQUE_ID_LENGTH: usize = 36;
-/// A more distant copy is not trusted, because each ancestor costs a lookup.
+/// A more distant copy is refused, because each ancestor costs a lookup.
 const MAX_ANCESTORS: usize = 16;
 
 /// Makes a new token copy of `original` obey a later withdrawal of trust from it.
-pub(super) fn link_copy_to_trust(original: &Key, copy: &mut Object) {
+pub(super) fn link_copy_to_trust(original: &Key, copy: &mut Object) -> Result<()> {
     if !original.flag(CKA_TRUSTED) || !original.is_private() {
-        return;
+        return Ok(());
     }
     let ancestors = [copy.bytes(CKA_STRONGROOM_TRUSTED_AS), original.audit_id().as_bytes()].concat();
     if ancestors.len() > MAX_ANCESTORS * UNIQUE_ID_LENGTH {
-        copy.set(CKA_TRUSTED, Value::Bool(false));
-    } else {
-        copy.set(CKA_STRONGROOM_TRUSTED_AS, Value::Bytes(ancestors));
+        return Err(Error::ActionProhibited
+            .because("a trusted key has too many generations of copies: copy its original"));
     }
+    copy.set(CKA_STRONGROOM_TRUSTED_AS, Value::Bytes(ancestors));
+    Ok(())
 }
 
 /// Clears CKA_TRUSTED of an object that was just read, if an officer has withdrawn trust from its original or a copy.
@@ -85,11 +86,10 @@ pub(crate) fn trust_index_term(trusted: bool) -> IndexTerm {
 }
 
 /// Returns whether an officer's CKA_TRUSTED decision for this object is stored in the blind index. That is the case for
-/// private wrapping keys, whose records officers cannot decrypt, also after a trusted one has lost CKA_WRAP.
+/// private wrapping keys, whose records officers cannot decrypt, and for every private object that is trusted.
 fn is_trust_stored_in_index(header: &RecordHeader, object: &Object) -> bool {
     header.owner != Id::NONE
-        && object.class() == CKO_SECRET_KEY
-        && (object.flag(CKA_WRAP) || object.flag(CKA_TRUSTED))
+        && (object.class() == CKO_SECRET_KEY && object.flag(CKA_WRAP) || object.flag(CKA_TRUSTED))
 }
 
 /// Sets CKA_TRUSTED according to the officer's decision. The callback `has` checks whether the key has a given index
@@ -252,7 +252,8 @@ impl Token {
             let owner = record.header.owner;
             policy::may_access_record(access, Operation::Trust, owner, owner != Id::NONE)?;
             let class = (CKA_CLASS, CKO_SECRET_KEY.to_le_bytes().to_vec());
-            if owner == Id::NONE || !change.has_term(id, owner, &class)? {
+            let is_trusted_copy = !trusted && Mark::TrustedById(id).read(change)? > 0;
+            if owner == Id::NONE || !is_trusted_copy && !change.has_term(id, owner, &class)? {
                 return Err(not_found());
             }
             if trusted {

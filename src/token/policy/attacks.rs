@@ -126,13 +126,11 @@ pub fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Result<()>
     if allowed.is_approved_only() {
         approval::object(object).map_err(ApprovalFailure::into_error)?;
     }
-    if object.key_type() == Some(CKK_DES3) && !allowed.has(AllowSwitch::TripleDes) {
-        reject_with_switch_hint(
-            AllowSwitch::TripleDes,
-            Error::AttributeValueInvalid,
-            "triple DES keys are not accepted",
-        )?;
-    }
+    strongroom_model::flows::check_key_type(object, allowed)?;
+    check_rsa_key(allowed, object)
+}
+
+fn check_rsa_key(allowed: AllowedSwitches, object: &Object) -> Result<()> {
     // Weak public keys are allowed, because old signatures must remain verifiable.
     let verifies_only = object.class() == CKO_PUBLIC_KEY && !object.flag(CKA_WRAP);
     match rsa_weakness::find_rsa_key_weakness(object)

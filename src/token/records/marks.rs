@@ -31,7 +31,7 @@ pub(crate) enum Mark<'a> {
     SecondFactor(Id),
     /// Odd while trust in this object is withdrawn.
     Distrust(Id),
-    /// 1 if an officer has ever trusted this private key, whose copies then obey its `Distrust`.
+    /// 1 if this private object was ever trusted. Its copies obey its `Distrust`.
     TrustedById(Id),
     /// Odd while trust is withdrawn from the objects with this content fingerprint, which copies share.
     DistrustedContent(&'a [u8; 32]),

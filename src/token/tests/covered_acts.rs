@@ -8,7 +8,10 @@ use crate::{JoinRequest, PendingJoin};
 use std::time::Duration;
 use strongroom_model::approval::{Approval, ApproverSecret, DEFAULT_LIFETIME};
 use strongroom_model::config::Address;
+use strongroom_model::object::closed::KeyApprovers;
+use strongroom_model::object::template::CallerRole;
 use strongroom_protocol::enrolment::join_line::JoinLine;
+use strongroom_store::sync_lock::SyncLock;
 
 /// An officer's login, and two approvers who are both needed.
 struct Quorum {
@@ -118,4 +121,41 @@ fn approved_trust_does_not_pass_to_another_key_under_the_same_id() {
         assert_eq!(trust(), Ok(()));
         assert!(token.object(read_write_access(&alice), handle).unwrap().flag(CKA_TRUSTED));
     }
+}
+
+#[test]
+fn cancelling_an_invitation_needs_no_approval() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let quorum = Quorum::set_up(&token);
+    token.create_cluster(quorum.access(), "one").unwrap();
+    token.invite_member(quorum.access(), Address::tls("one:9466").unwrap(), "two", Duration::ZERO).unwrap();
+}
+
+#[test]
+fn stale_host_restricts_a_closed_key_without_rewriting_its_record() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let quorum = Quorum::set_up(&token);
+    let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
+    let access = read_write_access(&alice);
+    let approvers = quorum.approvers.iter().map(|secret| secret.public().clone()).collect();
+    let mut template = KeyApprovers::new(2, approvers).unwrap().to_attributes();
+    template.push((CKA_TOKEN, Value::Bool(true)));
+    let draft = ObjectBuilder::new(
+        Origin::Generated,
+        Some(CKO_SECRET_KEY),
+        Some(CKK_AES),
+        template,
+        CallerRole::User,
+    );
+    let key = draft.unwrap().complete(vec![(CKA_VALUE, Value::Secret([7; 32][..].into()))]).unwrap();
+    let key = insert_object(&token, access, key).unwrap();
+    let record_version = || token.resolve_handle(access, key).unwrap().0.unwrap().header.version;
+    let before = record_version();
+    let disconnected_agent = SyncLock::try_acquire(token.path()).unwrap().unwrap();
+    disconnected_agent.publish_status(&Default::default()).unwrap();
+    token.modify(access, key, vec![(CKA_WRAP_WITH_TRUSTED, Value::Bool(true))]).unwrap();
+    assert!(token.object(access, key).unwrap().flag(CKA_WRAP_WITH_TRUSTED));
+    assert_eq!(record_version(), before);
 }

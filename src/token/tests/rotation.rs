@@ -509,3 +509,37 @@ fn diffie_hellman_pair_is_rotated_with_or_without_its_public_key() {
     let third = token.rotate(access, second.key).unwrap();
     assert_eq!(load_object(&token, &alice, third.public.unwrap()).bytes(CKA_PRIME), &prime[..]);
 }
+
+#[test]
+fn diffie_hellman_key_with_a_short_private_value_is_rotated() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = log_in_user(&token, "alice");
+    let access = read_write_access(&alice);
+    let prime = strongroom_crypto::dh::groups::all()[0].to_vec();
+    let group = vec![(CKA_PRIME, Value::Bytes(prime)), (CKA_BASE, Value::Bytes(vec![2]))];
+    let (_, private) = generate_pair_of_type(&token, &alice, "dh", CKK_DH, group);
+    let mut short = load_object(&token, &alice, private);
+    short.set(CKA_VALUE_BITS, Value::Ulong(223));
+    token.destroy(access, private).unwrap();
+    token.rotate(access, insert_object(&token, access, short).unwrap()).unwrap();
+}
+
+#[test]
+fn successor_of_a_retired_key_that_only_unwraps_does_not_sign() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = log_in_user(&token, "alice");
+    let access = read_write_access(&alice);
+    let (_, generated) = generate_key_pair(&token, &alice, "transport");
+    let mut key = load_object(&token, &alice, generated);
+    for usage in [CKA_SIGN, CKA_DECRYPT, CKA_DERIVE, CKA_UNWRAP] {
+        key.set(usage, Value::Bool(usage == CKA_UNWRAP));
+    }
+    token.destroy(access, generated).unwrap();
+    let first = insert_object(&token, access, key).unwrap();
+    let second = token.rotate(access, first).unwrap();
+    token.destroy(access, second.key).unwrap();
+    let third = load_object(&token, &alice, token.rotate(access, first).unwrap().key);
+    assert!(third.flag(CKA_UNWRAP) && !third.flag(CKA_SIGN));
+}

@@ -309,3 +309,16 @@ fn concurrently_transferred_key_is_not_destroyed() {
     assert_eq!(here.destroy(read_write_access(&alice), hers), Err(Error::ObjectHandleInvalid));
     assert_eq!(there.find(read_write_access(&bob), &label_template("hers")).unwrap().len(), 1);
 }
+
+#[test]
+fn sharing_without_a_login_does_not_tell_which_users_exist() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
+    let key = insert_object(&token, read_write_access(&alice), make_aes_key("open", false)).unwrap();
+    for name in ["bob", "nobody"] {
+        assert_eq!(token.share(ANONYMOUS_ACCESS, key, &[name]), Err(Error::UserNotLoggedIn));
+        let transfer = vec![(CKA_STRONGROOM_OWNER, Value::Bytes(name.as_bytes().to_vec()))];
+        assert_eq!(token.modify(ANONYMOUS_ACCESS, key, transfer), Err(Error::UserNotLoggedIn));
+    }
+}

@@ -194,3 +194,65 @@ fn owner_cannot_extend_a_retired_version_by_shortening_the_active_one() {
     run_approved("key set-validity root --only --until 2090-01-01");
     office.assert_needs_approval(&words("key set-validity root --until 2089-12-31"));
 }
+
+#[test]
+fn owner_cannot_take_the_usages_of_a_retiring_version_by_its_start_date() {
+    let office = Office::with_root();
+    let run_approved = |line: &str| office.approvers.run_approved(&office.local, TWO, &words(line));
+    run_approved("key rotate root");
+    office.local.run(&words("key set-validity root --from 2090-01-01"));
+    run_approved("key rotate root --finish");
+    run_approved("key set-validity root.v1 --from 2020-01-01 --until 2095-01-01");
+    office.assert_signs_only_while_open(TWO, "root.v1");
+}
+
+#[test]
+fn owner_cannot_remove_the_end_date_through_an_approved_rotation() {
+    let office = Office::with_root();
+    office.approvers.run_approved(&office.local, TWO, &words("key rotate root"));
+    let rotations = ["key rotate root --finish", "key rotate root --retire-now"];
+    for line in rotations {
+        office.approvers.approve(&office.local, &request(&office.local, &words(line)), TWO);
+    }
+    office.local.run(&words("key set-validity root --until 2020-01-01"));
+    for line in rotations {
+        office.assert_needs_approval(&words(line));
+    }
+}
+
+#[test]
+fn restoring_another_user_changes_the_active_version_only_with_approval() {
+    let office = Office::with_root();
+    office.add_user("ca");
+    let run_approved = |line: &str| office.approvers.run_approved(&office.local, TWO, &words(line));
+    let generated = office.local.run(&words("backup recovery-key generate --out recovery.key"));
+    let recipient = generated.lines().next().expect("a key");
+    office.local.run(&["backup", "create", "--recipient", recipient, "--out", "first"]);
+    run_approved("key rotate root --retire-now --user user");
+    run_approved("key transfer root --to ca --user user");
+    office.local.run(&["backup", "create", "--recipient", recipient, "--out", "second"]);
+    run_approved("backup restore first --recovery-key recovery.key --force");
+    office.assert_needs_approval(&words(
+        "backup restore second --recovery-key recovery.key --only-user ca --force",
+    ));
+}
+
+#[test]
+fn closing_a_key_ends_its_opening_in_another_process() {
+    let office = Office::with_root();
+    let host = Host::start(&office.local.config);
+    let client = enroll(&[&host], "desk", &[]);
+    let script = r#"sign() { rm -f signature; "$0" crypto sign root --data text --out signature; }
+        sign && "$0" --config "$1" key close root || exit 1
+        while sign; do [ $SECONDS -lt 60 ] || exit 1; done"#;
+    let tool = pkcs11_tests::tool_path().canonicalize().expect("the command");
+    let open = ["key", "open", "root", "--", "bash", "-c", script];
+    office.approvers.command(&office.local, TWO, &open).arg(tool).arg(&client).expect_success();
+}
+
+#[test]
+fn key_info_shows_that_uses_are_audited() {
+    let office = Office::with_root();
+    office.local.run(&words("key set-attribute root --name strongroom-audit-use --value true"));
+    assert_eq!(office.info("root")["audit_use"], true);
+}

@@ -126,6 +126,17 @@ fn cbc_padding_is_checked() {
 }
 
 #[test]
+fn ctr_counter_has_1_to_128_bits() {
+    for counter_bits in [0, 129] {
+        let params = Params::Ctr { counter_bits, block: [0; 16] };
+        assert_eq!(
+            encrypt(CKM_AES_CTR, &aes_key(&[1; 16]), params, &[0; 16]),
+            Err(Error::MechanismParamInvalid)
+        );
+    }
+}
+
+#[test]
 fn ctr_counter_overflow_is_rejected() {
     let key = aes_key(&[1; 16]);
     let params = || Params::Ctr { counter_bits: 8, block: [0xfe; 16] };

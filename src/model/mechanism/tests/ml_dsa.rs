@@ -256,3 +256,10 @@ fn wrapping_preserves_the_seed() {
         assert_eq!(refused.err(), Some(Error::WrappedKeyInvalid));
     }
 }
+
+#[test]
+fn sha1_is_refused_as_a_prehash() {
+    let (_, private) = generate_ml_dsa_pair(CKP_ML_DSA_44);
+    let params = Params::SignContext { deterministic: true, context: Vec::new(), hash: Some(Hash::Sha1) };
+    assert_eq!(sign(CKM_HASH_ML_DSA, &private, params, &[0; 20]), Err(Error::MechanismParamInvalid));
+}

@@ -592,3 +592,19 @@ fn forged_backup_is_rejected_by_audit_key() {
     restore(&real, &fixture.secrets, RestoreScope::Whole).unwrap();
     assert_eq!(other_host.audit_key().unwrap(), audit_key);
 }
+
+#[test]
+fn syslog_receives_the_restore_of_a_new_host() {
+    let fixture = BackupFixture::new();
+    let file = fixture.back_up(&fixture.token_fixture.open_token());
+    let (directory, mut config) = create_empty_host();
+    let socket = directory.path().join("syslog");
+    let logger = std::os::unix::net::UnixDatagram::bind(&socket).unwrap();
+    logger.set_nonblocking(true).unwrap();
+    config.audit_syslog = Some(socket);
+    fixture.restore(&Token::new(config), &file, RestoreScope::Whole, false).unwrap();
+    let mut bytes = [0; 2048];
+    while !String::from_utf8_lossy(&bytes).contains(r#""event":"restore""#) {
+        logger.recv(&mut bytes).expect("the entry restore");
+    }
+}

@@ -1,6 +1,7 @@
 //! Ends openings, wipes their keys, and audits each end with its number of uses.
 
 use super::build_audit_entry;
+use super::grounds::record_closing;
 use super::opening::{EndReason, Opening};
 use crate::approvals::remove_request;
 use crate::audit::{Event, PendingAuditEntry};
@@ -26,9 +27,15 @@ impl Token {
     pub fn close_key(&self, access: Access<'_>, handle: Handle, only: Option<Id>) -> Result<ClosedOpenings> {
         let found = self.resolve_stored_key(access, handle)?;
         let versions = list_named_versions(&*self.store()?, access, &found)?;
-        self.end_openings(access.login, EndReason::Closed, |opened, id| {
+        let closed = self.end_openings(access.login, EndReason::Closed, |opened, id| {
             versions.contains(&opened) && only.is_none_or(|only| only == id)
-        })
+        })?;
+        if only.is_none() {
+            self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
+                versions.iter().try_for_each(|key| record_closing(change, *key))
+            })?;
+        }
+        Ok(closed)
     }
 
     /// Ends the openings that this application has requested for a command, because its connection has ended.

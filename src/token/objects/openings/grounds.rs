@@ -7,13 +7,15 @@ use crate::records::user::ReadUsers;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::approval::ApproverKey;
-use strongroom_store::ReadRecords;
+use strongroom_store::{ReadRecords, WriteTransaction};
 
 pub(super) struct OpeningGrounds {
     /// The signers who were registered. A removed approver whom the key could not spare is not among them.
     approvers: Vec<ApproverKey>,
     client: OpeningClient,
     requester: Option<(Id, Option<UserStanding>)>,
+    key: Id,
+    last_closing: Option<Vec<u8>>,
 }
 
 /// The time of a user's last lock, and their logout counter. Both still differ after an unlock.
@@ -24,11 +26,21 @@ fn read_standing(records: &impl ReadRecords, id: Id) -> Result<Option<UserStandi
     user.map(|user| Ok((user.last_lock, logout_count(records, id)?))).transpose()
 }
 
+fn name_closing_row(key: Id) -> String {
+    format!("closed-{key}")
+}
+
+/// Ends the key's openings in the other processes that use this file.
+pub(super) fn record_closing(change: &mut WriteTransaction<'_>, key: Id) -> Result<()> {
+    change.set_local_value(&name_closing_row(key), &Id::random()?.0)
+}
+
 impl OpeningGrounds {
     pub(super) fn read(
         records: &impl ReadRecords,
         approved: &Approved,
         client: OpeningClient,
+        key: Id,
     ) -> Result<Self> {
         let registry = Registry::load(records)?;
         let signers = approved.approvals.iter().map(|given| given.key.clone());
@@ -36,6 +48,8 @@ impl OpeningGrounds {
         Ok(OpeningGrounds {
             approvers: signers.filter(|key| registry.with_key(key).is_some()).collect(),
             client,
+            key,
+            last_closing: records.local_value(&name_closing_row(key))?,
             requester: requester
                 .map(|id| read_standing(records, id).map(|standing| (id, standing)))
                 .transpose()?,
@@ -52,6 +66,9 @@ impl OpeningGrounds {
             Some((id, standing)) => read_standing(records, id)? == standing,
             None => true,
         };
-        Ok(has_client && has_requester && self.approvers.iter().all(|key| registry.with_key(key).is_some()))
+        Ok(records.local_value(&name_closing_row(self.key))? == self.last_closing
+            && has_client
+            && has_requester
+            && self.approvers.iter().all(|key| registry.with_key(key).is_some()))
     }
 }

@@ -75,7 +75,9 @@ fn infer_usages(key: &mut Object, public: Option<&mut Object>) {
         ![CKA_DECRYPT, CKA_UNWRAP, CKA_DERIVE, CKA_DECAPSULATE].iter().any(|usage| key.flag(*usage));
     let can_sign = !matches!(key.key_type(), Some(CKK_DH | CKK_EC_MONTGOMERY | CKK_ML_KEM));
     let verifies = public.as_ref().map(|public| public.flag(CKA_VERIFY));
-    grant(key, CKA_SIGN, can_sign && (was_signing_only || verifies.unwrap_or(true)));
+    // A public key verifies by default, which says nothing about a pair for key transport.
+    let only_unwraps = key.flag(CKA_UNWRAP) && !key.flag(CKA_DECRYPT) && !key.flag(CKA_DERIVE);
+    grant(key, CKA_SIGN, can_sign && !only_unwraps && (was_signing_only || verifies.unwrap_or(true)));
     if let Some(public) = public {
         for (removed, kept) in
             [(CKA_ENCRYPT, CKA_DECRYPT), (CKA_WRAP, CKA_UNWRAP), (CKA_ENCAPSULATE, CKA_DECAPSULATE)]
