@@ -63,7 +63,11 @@ impl Replica<'_> {
         let count = self.read_pages(client, header.revision, &mut seen, progress).await?;
         if was_member && last_read.etcd_cluster_id == header.cluster_id {
             self.record_missed_changes(last_read.revision)?;
+        } else if self.member.store.ring().epochs.len() > 1 {
+            // This etcd is new to the host, and the members are still signing a removed host's records again.
+            self.record_missed_changes(0)?;
         }
+        self.forget_settled_changes()?;
         if reason.is_some() {
             self.resend_missing_records(&seen)?;
         } else if self.member.store.digest_summary()?.1

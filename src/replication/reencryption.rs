@@ -195,7 +195,8 @@ impl EtcdScan {
         self.ranges.pop_if(|range| !range.has_more());
         values.retain(|kv| !wire::is_current_epoch(&host.member.store, &kv.key, &kv.value));
         let bytes = values.iter().map(|kv| kv.value.len().max(MIN_VALUE_BYTES)).sum();
-        if queue_old_values(host, values)? {
+        // After an error this page is skipped, so another pass must follow.
+        if queue_old_values(host, values).inspect_err(|_| self.found = true)? {
             self.found = true;
             self.unapplied.push_back((host.report.metrics.newest_revision, bytes));
         }
