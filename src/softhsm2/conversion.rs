@@ -7,8 +7,7 @@ use crate::configuration::DropInConfig;
 use crate::directory::{self, DraftDirectory, OLD_TOKEN_FILE, read_serial};
 use crate::reader::{ObjectFile, OldToken};
 use cryptoki_sys::*;
-use rustix::fs::{CWD, Mode, OFlags, XattrFlags, fgetxattr, fremovexattr, fsetxattr, openat};
-use rustix::io::Errno;
+use rustix::fs::{CWD, Mode, OFlags, openat};
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
@@ -23,6 +22,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::object::Value;
 use strongroom_session::Library;
+use strongroom_store::copy_acl;
 use strongroom_store::sync_parent_directory;
 
 pub struct TokenPins {
@@ -203,21 +203,6 @@ fn copy_owner_and_mode(source: &File, to: &File) -> io::Result<()> {
     })?;
     copy_acl(source, to)?;
     to.set_permissions(from.permissions())
-}
-
-/// With an ACL, the mode's group bits are its mask, so the same mode with another ACL would admit other accounts.
-fn copy_acl(from: &File, to: &File) -> io::Result<()> {
-    const NAME: &str = "system.posix_acl_access";
-    const MAX_LENGTH: usize = 64 << 10;
-    let mut acl = vec![0; MAX_LENGTH];
-    match fgetxattr(from, NAME, &mut acl[..]) {
-        Ok(length) => Ok(fsetxattr(to, NAME, &acl[..length], XattrFlags::empty())?),
-        Err(Errno::NODATA | Errno::NOTSUP) => match fremovexattr(to, NAME) {
-            Err(Errno::NODATA | Errno::NOTSUP) => Ok(()),
-            removed => Ok(removed?),
-        },
-        Err(error) => Err(error.into()),
-    }
 }
 
 /// After an error, the token is still whole at `from`.

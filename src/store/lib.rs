@@ -11,6 +11,7 @@
 //! docs/internals/file-format.md describes the format, and `format.rs` defines its version.
 
 mod account_generation;
+mod acl;
 mod audit_table;
 mod auditor_records;
 mod bulk_read;
@@ -61,6 +62,7 @@ mod vfs;
 mod tests;
 
 pub use crate::bulk_read::{IndexEntry, ObjectOutline};
+pub use acl::copy_acl;
 pub use audit_table::AuditLine;
 pub use auditor_records::AUDITOR_OWNER;
 pub use bulk_read::skip_if_tampered;

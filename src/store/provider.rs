@@ -283,6 +283,7 @@ impl StagedSealKey {
         if (made.uid(), made.gid()) != (existing.uid(), existing.gid()) {
             chown(&self.draft.0, Some(existing.uid()), Some(existing.gid()))?;
         }
+        crate::copy_acl(&fs::File::open(&self.target)?, &fs::File::open(&self.draft.0)?)?;
         fs::set_permissions(&self.draft.0, fs::Permissions::from_mode(existing.mode() & 0o777))?;
         fs::File::open(&self.draft.0)?.sync_all()
     }

@@ -115,6 +115,7 @@ impl Store {
     /// Prepares for an ordinary write. Returns `DeviceMemory` if the only free disk space is that set aside for
     /// recording failed logins.
     pub(super) fn prepare_to_write(&self) -> Result<()> {
+        self.connector.revoke_if_unlocked();
         self.close_read_only_reader();
         match self.connector.disk_reserve().is_depleted(self.connector.resolved_path()) {
             true => Err(disk_full_error(

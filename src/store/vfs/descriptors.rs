@@ -191,7 +191,8 @@ pub(crate) fn revoke_all_if_any_closed() {
     write_descriptor_table().revoke_all_if_any_was_closed();
 }
 
-/// Closes all descriptors, so that every store opens its files again. The caller holds `FORK_LOCK` for writing.
+/// Closes all descriptors, so that every store opens its files again. Running transactions fail, unless the caller
+/// holds `FORK_LOCK` for writing.
 pub(crate) fn revoke_all() {
     write_descriptor_table().revoke();
 }

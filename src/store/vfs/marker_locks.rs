@@ -53,6 +53,12 @@ pub(crate) fn acquire_marker_lock(file: RawFd, mark: MarkerLock) -> std::io::Res
     fcntl_lock(file, libc::F_SETLK, libc::F_RDLCK, mark.start, mark.length).map(drop)
 }
 
+/// Returns whether no process holds this lock, not even this one.
+pub(super) fn is_released(file: RawFd, mark: MarkerLock) -> bool {
+    fcntl_lock(file, libc::F_OFD_GETLK, libc::F_WRLCK, mark.start, 1)
+        .is_ok_and(|found| i32::from(found.l_type) == libc::F_UNLCK)
+}
+
 /// Finds another process that has the token file open, and returns the lock that identifies its WAL, and its PID (0 if
 /// it is in another container). Processes that use the same WAL and WAL index as `except` are ignored.
 pub(crate) fn find_lock_of_other_process(

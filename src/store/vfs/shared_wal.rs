@@ -53,6 +53,24 @@ struct OpenConnection {
     pair: Option<WalFileIds>,
     /// Alternative `/proc` paths to the WAL and WAL index, for when `paths` no longer refer to the files in use.
     redirect: Option<WalPaths>,
+    /// The lock that the connection has taken, if the file system lets this process see it.
+    marker: Option<MarkerLock>,
+}
+
+impl OpenConnection {
+    fn revoke_if_unlocked(&self) {
+        if self.marker.is_some_and(|mark| marker_locks::is_released(self.descriptor, mark)) {
+            descriptors::revoke_all();
+        }
+    }
+}
+
+/// Makes every store open its files again if the application has opened and closed this one, as when it copies it. That
+/// releases the process's locks, so another process may have replaced the WAL.
+pub(crate) fn revoke_if_unlocked(file: FileId) {
+    if let Some(entry) = connections().iter().find(|entry| entry.file == file && entry.pair.is_some()) {
+        entry.revoke_if_unlocked();
+    }
 }
 
 static CONNECTIONS: Mutex<Vec<OpenConnection>> = Mutex::new(Vec::new());
@@ -113,6 +131,7 @@ pub(crate) fn select_wal_files(connection: usize, file: RawFd, log: &Path) -> Re
         paths,
         pair,
         redirect,
+        marker: None,
     });
     Ok(())
 }
@@ -198,6 +217,7 @@ pub(crate) fn advertise_wal_files(connection: usize, file: RawFd) -> Result<(), 
         Some(other) => Err(WalConflict::of(mark, other)),
         None => {
             entry.pair = Some(pair);
+            entry.marker = (!marker_locks::is_released(file, mark)).then_some(mark);
             Ok(())
         }
     }
@@ -239,6 +259,7 @@ pub(crate) fn find_unlinked_wal(file: FileId) -> Option<(PathBuf, PathBuf)> {
     // Check whether the application has closed one of SQLite's descriptors. If so, this process lost its file locks,
     // another process deleted the WAL legitimately, and there is nothing to recover.
     descriptors::revoke_all_if_any_closed();
+    entry.revoke_if_unlocked();
     if entry.generation != descriptors::generation() {
         return None;
     }
