@@ -70,8 +70,8 @@ pub struct XksAccount {
 /// A key store, with its caches of signing keys and key lookups.
 pub struct ServedStore {
     pub store: XksKeyStore,
-    /// Cached SigV4 signing keys by access key ID, each with the date for which it was derived.
-    signing_keys: Mutex<HashMap<String, (String, Arc<Secret>)>>,
+    /// Cached SigV4 signing keys by access key ID.
+    signing_keys: Mutex<HashMap<String, CachedSigningKey>>,
     /// The key store's keys that were recently looked up in the token, by XKS key ID, each with the time of the lookup.
     keys: Mutex<HashMap<String, (Instant, Arc<KeyStoreKey>)>>,
 }
@@ -246,6 +246,12 @@ impl XksAccount {
     }
 }
 
+struct CachedSigningKey {
+    day: String,
+    derived_at: Instant,
+    key: Arc<Secret>,
+}
+
 impl ServedStore {
     fn new(store: XksKeyStore) -> ServedStore {
         ServedStore { store, signing_keys: Mutex::default(), keys: Mutex::default() }
@@ -262,10 +268,11 @@ impl ServedStore {
         if !settings.credentials.iter().any(|id| id == access_key_id) {
             return Ok(None);
         }
-        if let Some((cached_day, key)) = self.signing_keys.lock().get(access_key_id)
-            && cached_day == day
+        if let Some(cached) = self.signing_keys.lock().get(access_key_id)
+            && cached.day == day
+            && cached.derived_at.elapsed() < CACHE_TTL
         {
-            return Ok(Some(Arc::clone(key)));
+            return Ok(Some(Arc::clone(&cached.key)));
         }
         let date_key = account.with_user_view(|view| {
             let key = view.find_credential_keys(&self.store.name, access_key_id)?.first().copied();
@@ -276,9 +283,15 @@ impl ServedStore {
             let mut output = OperationOutput { buffer: Some(&mut date_key), length: 0 };
             view.library.run_single_part(view.session, Purpose::Sign, day.as_bytes(), &mut output)?;
             Ok(date_key)
-        })?;
+        });
+        let date_key = match date_key {
+            Err(Error::KeyHandleInvalid | Error::KeyFunctionNotPermitted) => return Ok(None),
+            other => other?,
+        };
         let key = Arc::new(derive_signing_key(&date_key, &settings.region));
-        self.signing_keys.lock().insert(access_key_id.to_owned(), (day.to_owned(), Arc::clone(&key)));
+        let cached =
+            CachedSigningKey { day: day.to_owned(), derived_at: Instant::now(), key: Arc::clone(&key) };
+        self.signing_keys.lock().insert(access_key_id.to_owned(), cached);
         Ok(Some(key))
     }
 

@@ -15,7 +15,8 @@ use strongroom_base::failure::{Failure, failure};
 use strongroom_model::key_store::{KEY_APPLICATION, KeyStoreSettings, STORE_APPLICATION, credentials_label};
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::attribute::{
-    CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
+    CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES,
+    CKA_STRONGROOM_VERSION,
 };
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
@@ -223,6 +224,8 @@ impl LoggedInUserSession {
     ) -> Result<Option<Handle>> {
         let mut newest_retired = None;
         let mut newest_received = None;
+        // A former owner who has kept a version can make newer ones.
+        let mut oldest_transferred = None;
         for version in versions {
             if self.attributes(version, &[CKA_STRONGROOM_RETIRED])?.contains(&Ok(Value::Bool(true))) {
                 newest_retired.get_or_insert(version);
@@ -230,10 +233,14 @@ impl LoggedInUserSession {
                 if self.token.is_created_by_caller(self.access(), version)? {
                     return Ok(Some(version));
                 }
+                let owner = self.attributes(version, &[CKA_STRONGROOM_OWNER])?;
+                if attribute_to_string(owner.first()) == self.login.name {
+                    oldest_transferred = Some(version);
+                }
                 newest_received.get_or_insert(version);
             }
         }
-        Ok(newest_received.or(newest_retired))
+        Ok(oldest_transferred.or(newest_received).or(newest_retired))
     }
 
     /// Makes a token key available to KMS through this key store, under the XKS key ID `key_id`. Returns the

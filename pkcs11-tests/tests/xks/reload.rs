@@ -299,3 +299,28 @@ fn renewed_certificate_is_reloaded() {
         std::thread::sleep(Duration::from_millis(150));
     }
 }
+
+#[test]
+fn suspended_credential_key_is_refused() {
+    let fixture = KeyStore::new();
+    let proxy = fixture.serve();
+    let mut kms = proxy.connect();
+    kms.request(&fixture.pay.health()).expect_ok();
+    let label = format!("AWS KMS pay {}", fixture.pay.access_key_id);
+    fixture.vault.checked_output(&["key", "suspend", &label]);
+    wait_for_status(&mut kms, &fixture.pay.health(), 401);
+}
+
+#[test]
+fn former_owner_cannot_replace_the_version_that_encrypts() {
+    let fixture = KeyStore::new();
+    fixture.vault.run_shell(
+        "bob() { strongroom key $@ --user bob; }
+        bob create given --type AES-256; bob rotate given; bob transfer given --to user --only
+        strongroom kms add-key pay given --key given
+        bob rotate given.next --retire-now; bob share given.next user",
+    );
+    let proxy = fixture.serve();
+    let encrypted = proxy.connect().request(&fixture.pay.encrypt("given", b"a data key", None)).expect_ok();
+    assert_eq!(encrypted.get("ciphertextMetadata"), None, "version 1");
+}
