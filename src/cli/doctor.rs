@@ -28,6 +28,7 @@ use std::io::Write;
 #[cfg(unix)]
 use std::path::Path;
 use strongroom_base::error::printable;
+use strongroom_base::hint::Hint;
 use strongroom_files::system;
 use strongroom_model::config::Config;
 
@@ -127,7 +128,11 @@ impl Doctor {
 
 impl Run for Doctor {
     fn run(&self, context: &mut Context) -> CommandResult {
-        let findings = self.findings(context)?;
+        let mut findings = self.findings(context)?;
+        // Otherwise the findings are about several slots.
+        for finding in findings.iter_mut().filter(|_| context.options.softhsm2_token.is_some()) {
+            finding.what_to_do = output::render_hint(Hint::parse(&finding.what_to_do));
+        }
         let wrong: Vec<Finding> = findings.iter().filter(|f| f.state == Severity::Wrong).cloned().collect();
         let all = findings.len();
         let table_rows: Vec<TableRow> = findings.iter().flat_map(build_table_rows).collect();

@@ -223,6 +223,7 @@ impl KeyCommand {
                 session
                     .unshare(found, &*names)
                     .map_err(|error| explain_key_change_error(&session, found, error, key))?;
+                selection.check_not_rotated(&session)?;
                 refuse_unsharing_owner(&selection.owner, &names)?;
                 Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} can no longer be used by {}.", names.join(", ")),

@@ -11,7 +11,8 @@ pub(crate) use strongroom_protocol::admin::report::{CommandResult, Failure, Outp
 pub(crate) use strongroom_protocol::admin::wording::format_timestamp;
 
 use crate::suggestions;
-use hints::{render_cause, render_hint};
+use hints::render_cause;
+pub(crate) use hints::render_hint;
 use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::fmt::Display;

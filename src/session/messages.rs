@@ -220,9 +220,16 @@ impl Library {
     ) -> Result<()> {
         let mut state = self.lock_session_state(session)?;
         let operation = state.operations.active_operation(begin.origin.purpose)?;
+        let handle = operation.origin.key;
         let messages = operation.messages()?;
         if messages.current.is_some() {
             return Err(Error::OperationActive);
+        }
+        // Another thread may have begun a new operation, and only that one's key is checked from now on.
+        let is_same_key = Arc::ptr_eq(&messages.key, &begin.key)
+            || messages.key.object().is_same_key_as(begin.key.object());
+        if !is_same_key || handle != begin.origin.key {
+            return Err(Error::OperationNotInitialized);
         }
         (messages.current, messages.progress) = (Some(work), MessageProgress { bytes: 0, tag });
         operation.last_audited = messages.key.audits_use().then(Instant::now);

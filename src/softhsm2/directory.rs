@@ -93,7 +93,7 @@ pub fn slot_number(serial: &str) -> u64 {
     u64::from_str_radix(serial, 16).unwrap_or_default() & 0x7fff_ffff
 }
 
-/// Fails before it deletes a file if the directory itself could not be removed. Backups and subdirectories stay.
+/// Fails before it deletes a file if the directory itself could not be removed. Backups and other files stay.
 /// Returns whether running programs have lost the token's keys too.
 pub fn remove_token(config: &DropInConfig, directory: &Path) -> io::Result<bool> {
     check_access(parent_directory(directory), Access::WRITE_OK)?;
@@ -107,7 +107,9 @@ pub fn remove_token(config: &DropInConfig, directory: &Path) -> io::Result<bool>
     let mut is_empty = true;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        if entry.file_type()?.is_dir() || is_backup(&entry.path()) {
+        let name = entry.file_name();
+        let is_own = name.as_bytes().starts_with(b"token.") || name == SERIAL_FILE || name == "generation";
+        if !is_own || entry.file_type()?.is_dir() || is_backup(&entry.path()) {
             is_empty = false;
         } else {
             fs::remove_file(entry.path())?;

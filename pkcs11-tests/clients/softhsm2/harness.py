@@ -16,6 +16,7 @@ P256 = bytes.fromhex("06082a8648ce3d030107")
 HEADERS = "".join(path.read_text() for path in (Path(__file__).parents[3] / "include").glob("*.h"))
 CK = {name: int(value, 0) for name, value in re.findall(r"#define\s+(CK\w+)\s+\(?(0x[\da-fA-F]+|\d+)U", HEADERS)}
 CK |= {name: 1 << 30 | int(value, 0) for name, value in re.findall(r"(CKA\w+)\s+\(CKF_ARRAY_ATTRIBUTE ?\| ?(0x[\da-fA-F]+)", HEADERS)}
+CK |= {name: 1 << 31 | int(value, 0) for name, value in re.findall(r"(CKA\w+) \(CKA_VENDOR_DEFINED \| (0x[\da-fA-F]+)", HEADERS)}
 RESULTS = {value: name[4:] for name, value in CK.items() if name.startswith("CKR_")}
 
 

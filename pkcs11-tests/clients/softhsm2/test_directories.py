@@ -5,12 +5,15 @@ import resource
 import shutil
 import time
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 
-from harness import DROP_IN, PINS, REAL, Case, Refused, mechanism, outcome, template
+import pexpect
+from harness import DROP_IN, P256, PINS, REAL, Case, Refused, mechanism, outcome, template
 
 TOOL = "pkcs11-tool --module $MODULE --login --pin 1234"
 GENERATE = f"{TOOL} --keypairgen --key-type EC:prime256v1 --id 01"
 SIGN = f"echo data | {TOOL} --sign -m ECDSA-SHA256 --id 01 >/dev/null"
+COMMAND = "strongroom --softhsm2-token one"
 BACK_UP = "echo a long phrase >phrase; strongroom --softhsm2-token one backup create --out saved --passphrase-file phrase"
 RESTORE = "backup restore saved --passphrase-file phrase"
 
@@ -224,3 +227,82 @@ class Directories(Case):
         for slot in self.ours.slots()[:100]:
             self.ours.open(slot)
             self.ours.call("CloseSession", self.ours.session)
+
+    def test_a_program_that_copies_its_token_loses_no_key(self):
+        ours = self.ours
+        ours.make_token()
+        ours.log_in()
+        ours.generate(token=True, value_len=32)
+        shutil.copytree(ours.tokens, ours.home / "saved")
+        self.sh(f"{TOOL} -O")
+        # This program exits without C_Finalize, so its key stays in the WAL.
+        program = "from harness import *; p = Product(DROP_IN, Path.cwd()); p.log_in(); p.generate(token=True, value_len=32)"
+        self.sh(f"DROP_IN={DROP_IN} PYTHONPATH={os.path.dirname(__file__)} /usr/bin/python3 -Bc '{program}'")
+        ours.generate(token=True, value_len=32)
+        ours.log_in()
+        self.assertEqual(len(ours.find(CLASS="CKO_SECRET_KEY")), 3)
+
+    def test_a_certificate_gets_the_id_of_a_rotated_key(self):
+        ours = self.ours
+        ours.make_token()
+        ours.log_in()
+        ours.generate_pair("EC", {"ec_params": P256}, token=True, label=b"a")
+        self.sh(f"""{COMMAND} key rotate a; {COMMAND} certificate self-sign a.next --subject CN=a | openssl x509 -outform der -out crt
+            {TOOL} --write-object crt --type cert --label a""")
+        self.assertEqual(*(ours.read(*ours.find(CLASS=kind, label=b"a"), "id") for kind in ("CKO_CERTIFICATE", "CKO_PRIVATE_KEY")))
+
+    def test_a_new_seal_key_keeps_the_acl(self):
+        seal = self.ours.make_token() / "token.seal"
+        self.assertIn("user:7002:r", self.sh(f"setfacl -m user:7002:r {seal}; {COMMAND} seal rotate; getfacl -n {seal}"))
+
+    def test_a_deletion_keeps_unknown_files(self):
+        token = self.ours.make_token()
+        self.sh(f"touch {token}/recovery.key; softhsm2-util --delete-token --token one")
+        self.assertEqual(os.listdir(token), ["recovery.key"])
+
+    def test_repeating_a_read_only_attribute_does_not_block_rotation(self):
+        ours = self.ours
+        ours.make_token()
+        ours.log_in()
+        key = ours.generate(token=True, value_len=32, label=b"a", wrap=False, unwrap=False)
+        ours.call("SetAttributeValue", ours.session, key, *template(strongroom_approvers=b""))
+        self.sh(f"{COMMAND} key rotate a")
+
+    def test_a_rotation_takes_the_exponent_of_the_private_key(self):
+        ours = self.ours
+        ours.make_token()
+        self.sh(f"{COMMAND} key create a --type RSA-2048")
+        ours.log_in()
+        [public] = ours.find(CLASS="CKO_PUBLIC_KEY")
+        ours.create("PUBLIC_KEY", key_type="CKK_RSA", token=True, label=b"a", modulus=ours.read(public, "modulus"), public_exponent=b"\1\0\3")
+        ours.call("DestroyObject", ours.session, public)
+        self.sh(f"{COMMAND} key rotate a")
+        self.assertEqual(len(ours.find(label=b"a.next", public_exponent=b"\1\0\1")), 2)
+
+    def test_a_deletion_notices_a_rotation_during_its_question(self):
+        self.ours.make_token()
+        self.sh(f"{COMMAND} key create a; {COMMAND} key rotate a")
+        variables = {"HOME": self.ours.home, "SOFTHSM2_CONF": self.ours.config, "STRONGROOM_PASSWORD": "1234"}
+        arguments = ["--softhsm2-token", "one", "key", "delete", "a.next"]
+        with pexpect.spawn(os.environ["STRONGROOM_COMMAND"], arguments, env=variables, timeout=300) as deletion:
+            deletion.expect("a.next")
+            self.sh(f"{COMMAND} key rotate a --finish")
+            deletion.sendline("yes")
+            self.assertIn(b"rotated or renamed", deletion.read())
+
+    def test_a_message_does_not_enter_the_operation_of_another_key(self):
+        ours = self.ours
+        ours.make_token()
+        ours.log_in()
+        # The audit entry keeps C_SignMessageBegin busy while the operation is replaced.
+        first, second = (ours.generate("GENERIC_SECRET", token=True, value_len=32, strongroom_audit_use=audits) for audits in (True, False))
+        forbidden, pool = ours.use("Sign", first, "SHA256_HMAC", data=b"x"), self.enterContext(ThreadPoolExecutor(1))
+        for _ in range(300):
+            ours.open(ours.slots()[0])
+            ours.call("MessageSignInit", ours.session, mechanism("SHA256_HMAC"), first)
+            begin = pool.submit(outcome, ours.call, "SignMessageBegin", ours.session, None, 0)
+            time.sleep(0)
+            outcome(ours.call, "MessageSignFinal", ours.session)
+            refusal = outcome(ours.call, "MessageSignInit", ours.session, mechanism("SHA256_HMAC"), second)
+            if not begin.result() and not refusal:
+                self.assertNotEqual(ours.output_of("SignMessageNext", None, 0, b"x", 1), forbidden)

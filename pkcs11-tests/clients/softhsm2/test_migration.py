@@ -299,3 +299,42 @@ class Migration(Case):
         self.sh("softhsm2-util --show-slots", fails=True)
         for command in (IMPORT, CONVERT):
             self.assertIn("SQLite", self.sh(command, fails=True))
+
+    def test_a_second_run_makes_no_less_protected_copy(self):
+        self.real.log_in()
+        self.real.generate(token=True, value_len=32, label=b"key", extractable=True)
+        self.sh(f"""{IMPORT}; strongroom key set-attribute key --name extractable --value false
+            strongroom key set-attribute key --name label --value renamed""")
+        self.assertIn("better protected", self.sh(IMPORT, fails=True))
+
+    def test_an_unwrapped_key_is_imported_through_the_module(self):
+        real = self.real
+        real.log_in()
+        key = real.generate(value_len=32, extractable=True)
+        wrapped = real.output_of("WrapKey", mechanism("AES_KEY_WRAP"), key, key)
+        real.make("UnwrapKey", real.session, mechanism("AES_KEY_WRAP"), key, wrapped, len(wrapped),
+                  *template(CLASS="CKO_SECRET_KEY", key_type="CKK_AES", token=True, label=b"key", extractable=True))
+        self.sh(f"strongroom key import pkcs11 {real.module}")
+
+    def assert_copy_stays_distrusted_in_a_clone(self, transfer):
+        ordinary = self.ordinary
+        self.sh("""strongroom backup recovery-key generate --out recovery >recipient; strongroom backup create --recipient $(head -1 recipient) --out first
+            mkdir far; cp .config/strongroom/config.toml far; strongroom --config far/config.toml backup restore first --recovery-key recovery
+            openssl genrsa | openssl rsa -noout -modulus -out modulus""")
+        ordinary.log_in()
+        key = ordinary.create("PUBLIC_KEY", key_type="CKK_RSA", token=True, wrap=True, public_exponent=b"\1\0\1",
+                              modulus=bytes.fromhex(self.sh("cut -d= -f2 modulus")))
+        trust = f"strongroom key set-attribute {ordinary.read(key, 'unique_id').decode()} --user so --name trusted --value"
+        self.sh(f"{trust} true")
+        ordinary.make("CopyObject", ordinary.session, *ordinary.find(trusted=True), *template(label=b"copy"))
+        self.sh(f"{trust} false; {transfer}")
+        os.environ["STRONGROOM_CONFIG"] = str(ordinary.home / "far/config.toml")
+        ordinary.log_in()
+        self.assertEqual(ordinary.read(*ordinary.find(label=b"copy"), "trusted"), b"\0")
+
+    def test_replication_revives_no_trust(self):
+        self.assert_copy_stays_distrusted_in_a_clone("STRONGROOM_DESTINATION_PIN=user:1234 strongroom key replicate copy --to-config far/config.toml")
+
+    def test_a_restore_over_a_standby_revives_no_trust(self):
+        self.assert_copy_stays_distrusted_in_a_clone("""strongroom backup create --recipient $(head -1 recipient) --out second
+            strongroom --config far/config.toml backup restore second --recovery-key recovery --force""")

@@ -66,3 +66,82 @@ fn raw_pss_hashes_with_the_named_hash() {
         strongroom crypto sign k k.pem --hash sha3-256 --out signature
         openssl dgst -sha3-256 -prverify k.pem -sigopt rsa_padding_mode:pss -signature signature k.pem");
 }
+
+#[test]
+fn wrapping_without_padding_refuses_a_key_that_needs_it() {
+    let output = CliFixture::new().run_shell(
+        "strongroom key generate-symmetric aes --label kek --key-length-bytes 32 --attributes wrap=true unwrap=true
+        strongroom key generate-symmetric generic-secret --label mac --key-length-bytes 100 --attributes extractable=true
+        ! strongroom key wrap aes-no-pad --payload mac --wrapping kek --out wrapped 2>&1",
+    );
+    assert_contains(&output, "not a multiple of 8");
+}
+
+#[test]
+fn shared_private_key_does_not_count_as_imported() {
+    let output = CliFixture::new().run_shell(
+        "strongroom key transport create --label way; strongroom key transport export way --out way.pem
+        openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out key.pem
+        strongroom key wrap-for way.pem key.pem --out wrapped; strongroom key import key.pem --user bob --share-with user
+        ! strongroom key import wrapped wrapped --transport way --key-type-class ec-private --label key --skip-existing 2>&1",
+    );
+    assert_contains(&output, "already exists, but it was");
+}
+
+#[test]
+fn resuming_only_an_older_version_is_audited() {
+    let fixture = CliFixture::new();
+    fixture.run_shell(
+        "strongroom key create ca; strongroom key rotate ca --retire-now; strongroom key suspend ca.v1; strongroom key resume ca",
+    );
+    assert_eq!(fixture.audit_events("resume").len(), 1);
+}
+
+#[test]
+fn repeating_a_lax_value_lets_no_restore_lift_a_restriction() {
+    let fixture = CliFixture::new();
+    fixture.run_shell(
+        "strongroom key generate-symmetric aes --label k --key-length-bytes 32 --attributes extractable=true
+        strongroom key rotate k; strongroom key rotate k --finish
+        strongroom backup create --out saved --recipient $(strongroom backup recovery-key generate --out recovery | sed -n 1p)
+        strongroom key set-attribute k.v1 --name extractable --value false
+        strongroom key set-attribute k --name extractable --value true
+        strongroom backup restore saved --recovery-key recovery --force
+        ! strongroom key set-attribute k.v1 --name extractable --value true --only",
+    );
+}
+
+#[test]
+fn restore_keeps_entries_that_the_backup_has_pruned() {
+    let fixture = CliFixture::new();
+    fixture.run_shell(
+        "strongroom key create ca; strongroom audit export --out first; mkdir -m 700 copy; cp -a token.* strongroom.toml copy; cd copy
+        now=$(date -u +%FT%T.%6NZ); strongroom audit export --out log; strongroom audit prune --before $now --exported log
+        strongroom backup create --out saved --recipient $(strongroom backup recovery-key generate --out recovery | sed -n 1p)
+        cd ..; strongroom backup restore copy/saved --recovery-key copy/recovery --force",
+    );
+    assert!(!fixture.audit_events("generate-pair").is_empty());
+}
+
+#[test]
+fn restore_audits_how_many_keys_it_drops() {
+    let fixture = CliFixture::new();
+    fixture.run_shell(
+        "strongroom backup create --out saved --recipient $(strongroom backup recovery-key generate --out recovery | sed -n 1p)
+        strongroom key create later --type AES-256; strongroom backup restore saved --recovery-key recovery --force",
+    );
+    assert_eq!(fixture.audit_events("restore")[0]["details"]["dropped"], "1");
+}
+
+#[test]
+fn user_whose_name_is_taken_is_not_audited_as_replicated() {
+    let fixture = CliFixture::new();
+    let output = fixture.run_shell(
+        "strongroom backup create --out saved --recipient $(strongroom backup recovery-key generate --out recovery | sed -n 1p)
+        mkdir far; cp strongroom.toml far; strongroom --config far/strongroom.toml backup restore saved --recovery-key recovery
+        strongroom user create carol; strongroom --config far/strongroom.toml user create carol
+        ! STRONGROOM_DESTINATION_PIN=so:correct-horse strongroom user replicate carol --to-config far/strongroom.toml 2>&1",
+    );
+    assert_contains(&output, "another user named carol");
+    assert!(fixture.audit_events("replicated-out").is_empty());
+}

@@ -110,6 +110,8 @@ fn merge_neither_retires_nor_destroys_a_closed_key_without_its_approvers() {
     let root = active_version();
     let generated = first.run(&words("backup recovery-key generate --out recovery.key"));
     let recipient = generated.lines().next().expect("a key");
+    // A stale host makes backups only for the schedule.
+    first.run(&["backup", "schedule", "--recipient", recipient, "--every", "24h"]);
     let back_up = |at: &Machine, name: &str| {
         at.run(&[
             "backup",

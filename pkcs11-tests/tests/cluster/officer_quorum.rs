@@ -15,6 +15,11 @@ fn request_belongs_to_one_host_and_is_found_from_a_client() {
     let [a, b, c] = [A, B, C].map(|host| Machine::at(&cluster.services[host].config));
     let desk = Machine::at(&enroll(&cluster.services.iter().collect::<Vec<_>>(), "desk", &["--users", "so"]));
     let people = Approvers::three();
+    let [recovery, backup] =
+        ["recovery", "backup"].map(|name| cluster.hosts.directory().join(name).display().to_string());
+    let generated = c.command(&["backup", "recovery-key", "generate", "--out", &recovery]).expect_success();
+    let recipient = generated.lines().next().expect("a line");
+    c.run_for_json(&["backup", "schedule", "--recipient", recipient, "--every", "31d"]);
     people.register(&c);
     let wait_for_all = |arguments: &[&str], like: &Machine| {
         let expected = like.run_for_json(arguments);
@@ -50,6 +55,9 @@ fn request_belongs_to_one_host_and_is_found_from_a_client() {
         cluster.services[C].run_serve_command(&["status"]).to_string().contains("\"stale\"")
     });
     assert_contains(&c.run_expecting_failure(&create), "out of sync");
+    let address = &cluster.services[C].address;
+    let back_up = ["backup", "create", "--member", address, "--recipient", recipient, "--out", &backup];
+    assert_contains(&desk.run_expecting_failure(&back_up), "out of sync");
     cluster.hosts.heal(C);
     wait_until("c carries out its request", || c.command(&create).run().status.success());
     assert_eq!(c.run_for_json(&["quorum", "show"])["approvers"].as_array().map(Vec::len), Some(3));

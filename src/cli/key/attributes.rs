@@ -275,6 +275,9 @@ impl Run for SetAttribute {
             ),
             other => other.into(),
         })?;
+        if let Some(selection) = selection.as_ref().filter(|_| wanted.0 != CKA_STRONGROOM_OWNER) {
+            selection.check_not_rotated(&session)?;
+        }
         let (name, value) = (&self.name, &self.value);
         name_unchanged_parts(&session, key, &wanted, for_all);
         if wanted.0 == CKA_LABEL {

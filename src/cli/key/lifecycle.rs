@@ -224,6 +224,9 @@ fn set_suspended(session: &Session, key: &str, suspended: bool, only: VersionSco
     let change = vec![(CKA_STRONGROOM_SUSPENDED, Value::Bool(suspended))];
     let modify = || session.modify(found, change.clone());
     let changed = if suspended { repeat_if_pending(session, modify) } else { modify() };
+    if changed.is_ok() {
+        selected.check_not_rotated(session)?;
+    }
     let explain = |error| explain_key_change_error(session, found, error, key);
     let data = json!({ "key": key, "suspended": suspended });
     if !suspended {
@@ -271,6 +274,8 @@ fn set_validity(
     let changes: Vec<_> = dates.iter().map(|(kind, date)| (*kind, Value::Date(date.0))).collect();
     for one in [found].iter().chain(&public_keys) {
         session.modify(*one, changes.clone()).map_err(|error| match error {
+            _ if *one != found && error != Error::Pending => failure!("The dates of {key} were changed, but not those of a public key. ({})", error.name())
+                .hint("correct the cause, and repeat the command."),
             Error::TemplateInconsistent => {
                 Failure::new("Nothing was changed: the start date is after the end date.")
                     .hint("specify both --from and --until.")
@@ -280,6 +285,7 @@ fn set_validity(
             other => explain_key_change_error(session, found, other, key),
         })?;
     }
+    selected.check_not_rotated(session)?;
     if !with_public {
         OtherHalves::find(session, &selected.keys, &selected.class, |_| true)
             .report(" --with-public includes public keys.");
@@ -342,6 +348,7 @@ fn delete_key(
         .iter()
         .map(|key| read_text_attribute(session, *key, CKA_UNIQUE_ID))
         .collect::<Result<Vec<_>, _>>()?;
+    selected.check_not_rotated(session)?;
     let deleted = repeat_if_pending(session, || session.destroy(&*keys));
     let confirmation = Confirmation::wait(&deleted, || session.unconfirmed_members())
         .map_err(|error| explain_key_change_error(session, selected.keys[0], error, key))?;

@@ -26,6 +26,7 @@ pub(crate) struct VersionScope {
 /// The versions of a rotated key that a command applies to, including the version that the user named.
 pub(crate) struct SelectedVersions {
     pub(crate) keys: Vec<Handle>,
+    named: Handle,
     pub(super) class: Value,
     pub(crate) owner: String,
     labels: Vec<String>,
@@ -66,11 +67,21 @@ impl VersionScope {
                 }
             }
         }
-        Ok(SelectedVersions { keys, class, owner, labels, unselected })
+        Ok(SelectedVersions { keys, named: key, class, owner, labels, unselected })
     }
 }
 
 impl SelectedVersions {
+    /// Fails if a rotation has renamed the version that the user named. A change to it then reaches other versions than
+    /// those selected.
+    pub(crate) fn check_not_rotated(&self, session: &Session) -> Result<(), Failure> {
+        match read_text_attribute(session, self.named, CKA_LABEL) {
+            Ok(label) if label != self.labels[0] => Err(Failure::new("The key was rotated or renamed while this command ran, so its result is not the intended one.")
+                .hint("check `strongroom key versions KEY`, and repeat the command.")),
+            _ => Ok(()),
+        }
+    }
+
     /// Joins the name that the user typed and the labels of the other selected versions.
     pub(crate) fn display_names(&self, key: &str) -> String {
         [&[key.to_owned()], &self.labels[1..]].concat().join(", ")

@@ -80,6 +80,15 @@ impl Run for Wrap {
                     .hint(strongroom_operations::key::state::format_suspension_advice(name)));
             }
         }
+        if matches!(self.method, WrapMethod::AesNoPad)
+            && matches!(read_attribute(&session, key, CKA_VALUE_LEN), Ok(Value::Ulong(length)) if length % 8 != 0)
+        {
+            return Err(failure!(
+                "The length of {} is not a multiple of 8 bytes; nothing was wrapped.",
+                self.payload
+            )
+            .hint("use the method aes-zero-pad."));
+        }
         let params = self.method.params(self.hashes.hash, self.hashes.mgf);
         let wrapped = session
             .wrap_key(self.method.mechanism()?, params, wrapping, key)

@@ -62,7 +62,7 @@ pub(crate) fn set_token_options(options: &Options) {
 }
 
 /// Renders a hint whose commands act on this invocation's token.
-pub(super) fn render_hint(hint: Hint) -> String {
+pub(crate) fn render_hint(hint: Hint) -> String {
     adapt(hint, IS_SLOT_REMOTE.load(Ordering::Relaxed), &locked(&TOKEN_OPTIONS)).to_string()
 }
 

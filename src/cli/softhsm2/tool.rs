@@ -216,7 +216,7 @@ fn delete_token(options: &ToolOptions) -> Result<(), Failure> {
         ));
     }
     if path.exists() {
-        print_stderr(format_args!("{NAME}: the token's backups and other subdirectories are kept.\n"));
+        print_stderr(format_args!("{NAME}: the token's backups and other files are kept.\n"));
     }
     say(format_args!("The token ({}) has been deleted.", path.display()));
     Ok(())

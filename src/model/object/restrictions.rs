@@ -308,7 +308,14 @@ impl Restrictions {
     /// for all versions. The caller must also write the changes to the key objects of those versions.
     pub fn record_changes(&mut self, writer: StatementAuthor, changes: &Template, version: Option<RawId>) {
         for (kind, value) in changes.iter().filter(|(kind, _)| is_restriction(*kind)) {
-            self.set_value(writer, *kind, WILDCARD_ID, version, &value.to_c());
+            // The lax value of a permanent restriction changes no version, so it must replace no statement.
+            let value = value.to_c();
+            let is_lax = |rule: &RestrictionRule| {
+                rule.is_permanent && rule.stricter.pick_stricter(&[0], &[1]) != &value[..]
+            };
+            if !RESTRICTION_RULES.iter().any(|rule| rule.kind == *kind && is_lax(rule)) {
+                self.set_value(writer, *kind, WILDCARD_ID, version, &value);
+            }
         }
     }
 

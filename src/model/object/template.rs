@@ -403,6 +403,10 @@ fn apply_changes(object: &Object, mut changes: Template, how: u32, caller: Calle
             return Err(attribute_error_mapper(*kind)(Error::TemplateInconsistent));
         }
         check_attribute_change(object, rule, how, value, caller).map_err(attribute_error_mapper(*kind))?;
+        // A read-only attribute was only repeated. Storing its default would make it count as set.
+        if !rule.has(how | rules::MAY_BE_SET_TO_EMPTY) && *kind != CKA_TRUSTED {
+            continue;
+        }
         // Store secret values as plain bytes. This is safe because key material is never modifiable: the only such
         // value here is CKA_VALUE of a data object.
         result.set(

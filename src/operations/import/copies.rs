@@ -46,6 +46,8 @@ struct ExistingObject {
     state: KeyState,
     /// The values of [`USAGES`].
     usages: Vec<bool>,
+    is_sensitive: bool,
+    is_extractable: bool,
     /// Whether a source has exactly these names, so that no other may count as renamed to them.
     is_reserved: bool,
     /// A key from another user begins as matched: it stands for no source, but its restrictions count.
@@ -72,7 +74,7 @@ impl<'a> ObjectCopier<'a> {
             let kinds = [
                 &STATE_ATTRIBUTES[..],
                 &USAGES,
-                &[CKA_LABEL, CKA_ID],
+                &[CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_LABEL, CKA_ID],
                 identifying_attributes(class),
                 &ObjectSource::ATTRIBUTES,
             ]
@@ -81,13 +83,15 @@ impl<'a> ObjectCopier<'a> {
             for row in rows.iter().filter(|row| *ObjectSource::from_row(row).owner() == user) {
                 let rest =
                     row.get(STATE_ATTRIBUTES.len()..).and_then(|rest| rest.split_at_checked(USAGES.len()));
-                let Some((usages, [label, id, content @ .., _, _])) = rest else {
+                let Some((usages, [sensitive, extractable, label, id, content @ .., _, _])) = rest else {
                     continue;
                 };
                 let names = ObjectNames { label: to_bytes(label), id: to_bytes(id) };
                 existing.entry(build_content_key(class, content)).or_default().push(ExistingObject {
                     names,
                     state: compute_key_state(row, today),
+                    is_sensitive: *sensitive == Ok(Value::Bool(true)),
+                    is_extractable: *extractable == Ok(Value::Bool(true)),
                     is_reserved: false,
                     is_matched: !ObjectSource::from_row(row).is_stored_by(&user),
                     usages: usages.iter().map(|usage| *usage == Ok(Value::Bool(true))).collect(),
@@ -243,6 +247,12 @@ impl<'a> ObjectCopier<'a> {
                 ));
             }
             if is_secret && !stored.is_matched && !stored.is_reserved {
+                let is_weaker = stored.is_sensitive && !object.flag(CKA_SENSITIVE)
+                    || !stored.is_extractable && object.flag(CKA_EXTRACTABLE);
+                if is_weaker && self.options.attributes.is_empty() && self.approvers.is_empty() {
+                    return Err(failure!("It has the {evidence} of {label}, which is better protected.")
+                        .hint("choose the protection of the copy with --attributes."));
+                }
                 warnings.push(format!(
                     "Warning: {own} has the {evidence} of {label}, and is probably the same key."
                 ));

@@ -82,6 +82,9 @@ pub fn plan_unwrap(
             .concat();
             let public = lacking.then(|| template(base, &[], &[]));
             let label = existing.first().map_or(label, |existing| label_of(session, *existing));
+            if let Some(key) = select_own(session, &existing)?.first().or(existing.first()) {
+                require_own(session, &label, *key)?;
+            }
             UnwrapPlan {
                 absent: vec![search_template(CKO_PRIVATE_KEY, term)],
                 label,

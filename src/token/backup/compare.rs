@@ -80,6 +80,7 @@ pub(crate) struct LogComparator<'a> {
     read_ahead: VecDeque<AuditLine>,
     /// Sequence number of the last entry common to both logs.
     last_common_sequence: u64,
+    first_in_backup: Option<u64>,
 }
 
 /// How the current token differs from a backup.
@@ -104,12 +105,14 @@ impl<'a> LogComparator<'a> {
             current_tip: store.audit_log_end()?.tip,
             read_ahead: VecDeque::new(),
             last_common_sequence: 0,
+            first_in_backup: None,
         })
     }
 
     /// Processes the backup's next row.
     pub(crate) fn process_row(&mut self, reading: &BackupReadState, row: &ExportedRow) -> Result<()> {
         let ExportedRow::Line(sequence, _) = row else { return Ok(()) };
+        self.first_in_backup.get_or_insert(*sequence);
         // Either log may have been pruned. Entries are hash-chained, so if one entry matches, all earlier ones did too.
         if *sequence <= self.current_tip.sequence {
             if self.read_ahead.is_empty() {
@@ -132,7 +135,12 @@ impl<'a> LogComparator<'a> {
             contains_backup_log: self.last_common_sequence == backup.sequence,
             changes: 0,
             first_change: None,
-            is_discardable: true,
+            // The backup may be of a copy whose log was pruned.
+            is_discardable: self
+                .store
+                .audit_lines(0, 1)?
+                .iter()
+                .all(|(first, _)| Some(*first) >= self.first_in_backup),
         };
         if self.last_common_sequence == 0 && self.current_tip.sequence > 0 && backup.sequence > 0 {
             // The two logs have no entry in common: either one of them was pruned, or they are unrelated.

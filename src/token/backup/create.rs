@@ -178,6 +178,8 @@ impl Token {
         check_recipient_count(recipients)?;
         let store = self.store()?;
         self.recheck_officer(&store, access)?;
+        // A stale host's schedule may have a recovery key that was withdrawn.
+        self.catch_up_for_act()?;
         let act = self.check_backup_approval(access, recipients)?;
         let directory = parent_directory(self.path());
         let failed = |e| file_error(directory, &e);

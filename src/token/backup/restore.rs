@@ -8,7 +8,7 @@ use super::compare::{LogComparator, RecordComparator};
 use super::contents::{self, BackupContents};
 use super::details::RestoreDetails;
 use super::notices::{self, RestoreNotices};
-use super::revocations::DistrustedObjects;
+use super::revocations::{DistrustedObjects, warn_of_lost_marks};
 use super::survivors::{RestoreInputs, RestorePath};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
@@ -330,7 +330,13 @@ impl Token {
             if let Some(approved) = approved.filter(|_| with_log) {
                 change.append_audit_entry(approved.audit_entry())?;
             }
-            change.append_audit_entry(audit_entry)?;
+            let dropped = restored.notices.dropped.len();
+            change.append_audit_entry(if dropped > 0 {
+                audit_entry.detail("dropped", dropped)
+            } else {
+                audit_entry
+            })?;
+            warn_of_lost_marks(change, &contents);
             Ok(Some(restored))
         })?;
         if with_log && restored.is_some() && self.migrate_entries(Migration::AdoptedLog).is_err() {

@@ -1,8 +1,9 @@
 //! Preserves revocations across a restore: users locked by an officer, withdrawn trust, and logouts.
 
 use super::contents::{BackupContents, BackupReadState};
+use crate::objects::session_copies::fingerprint_key;
 use crate::objects::trusted;
-use crate::records::client::raise_logout_counters;
+use crate::records::client::{logout_count, raise_logout_counters};
 use crate::records::marks::{Mark, is_mark};
 use crate::records::object::{decode_or_empty, list_index_scopes};
 use crate::records::user::{ReadUsers, User};
@@ -16,7 +17,11 @@ use strongroom_store::{BodyKey, ExportedRow, ReadRecords, RecordKind, Store, Wri
 
 /// The ids of the objects from which an officer has withdrawn trust (`CKA_TRUSTED`).
 #[derive(Default)]
-pub(super) struct DistrustedObjects(BTreeSet<Id>);
+pub(super) struct DistrustedObjects {
+    ids: BTreeSet<Id>,
+    /// The public objects whose record in the backup says that they are trusted, with their content fingerprints.
+    stored_as_trusted: Vec<(Id, [u8; 32])>,
+}
 
 impl DistrustedObjects {
     /// Finds the private keys whose own records show that trust was withdrawn.
@@ -32,7 +37,7 @@ impl DistrustedObjects {
         for key in store.find(RecordKind::Object, &scopes, &[trusted::trust_index_term(true)])? {
             ids.remove(&key.id);
         }
-        Ok(DistrustedObjects(ids))
+        Ok(DistrustedObjects { ids, stored_as_trusted: Vec::new() })
     }
 
     /// Updates the set of distrusted objects from the backup's next row. A public object that is trusted in the backup
@@ -46,23 +51,25 @@ impl DistrustedObjects {
         let ExportedRow::Record(row) = row else { return Ok(()) };
         let header = row.record.header;
         if header.kind == RecordKind::Object && Mark::Distrust(header.id).is_on(store)? {
-            self.0.insert(header.id);
+            self.ids.insert(header.id);
         }
         let is_data = || read_state.check.has_term(row, &(CKA_CLASS, CKO_DATA.to_le_bytes().to_vec()));
         if header.kind != RecordKind::Object || header.owner != Id::NONE || is_data() {
             return Ok(());
         }
-        if !decode_or_empty(&read_state.check.decrypt_body(&row.record)?).flag(CKA_TRUSTED) {
-            self.0.remove(&header.id);
+        let object = decode_or_empty(&read_state.check.decrypt_body(&row.record)?);
+        if !object.flag(CKA_TRUSTED) {
+            self.ids.remove(&header.id);
             return Ok(());
         }
+        self.stored_as_trusted.push((header.id, object.content_fingerprint(&fingerprint_key(store))));
         // Ignore load errors, so that a damaged record can still be replaced from the backup.
         let present = store.load(RecordKind::Object, header.id).ok().flatten();
         let present =
             present.and_then(|record| Object::decode(&store.decrypt_body(&record, BodyKey::Seal).ok()?).ok());
         match present.map(|object| object.flag(CKA_TRUSTED)) {
-            Some(true) => drop(self.0.remove(&header.id)),
-            Some(false) => drop(self.0.insert(header.id)),
+            Some(true) => drop(self.ids.remove(&header.id)),
+            Some(false) => drop(self.ids.insert(header.id)),
             None => {}
         }
         Ok(())
@@ -72,10 +79,14 @@ impl DistrustedObjects {
     pub(crate) fn apply(
         &self,
         change: &mut WriteTransaction<'_>,
+        backup: &BackupContents,
         is_restored: impl Fn(Id) -> bool,
     ) -> Result<Vec<String>> {
+        for (_, fingerprint) in self.stored_as_trusted.iter().filter(|(id, _)| is_restored(*id)) {
+            take_if_on(change, backup, Mark::DistrustedContent(fingerprint))?;
+        }
         let mut untrusted = Vec::new();
-        for id in self.0.iter().filter(|id| is_restored(**id)) {
+        for id in self.ids.iter().filter(|id| is_restored(**id)) {
             if let Some(record) = change.load(RecordKind::Object, *id)? {
                 trusted::withdraw_trust(change, *id, record.header.owner)?;
                 untrusted.push(id.to_string());
@@ -225,11 +236,24 @@ pub(super) fn take_lock_marks(
     backup: &BackupContents,
     is_restored: impl Fn(Id) -> bool,
 ) -> Result<()> {
-    for mark in backup.accounts.keys().copied().filter(|id| is_restored(*id)).map(Mark::Lock) {
-        let value = mark.find_in(&backup.logout_counters);
-        if value % 2 == 1 {
-            mark.raise(change, value)?;
-        }
+    let mut restored = backup.accounts.keys().copied().filter(|id| is_restored(*id));
+    restored.try_for_each(|user| take_if_on(change, backup, Mark::Lock(user)))
+}
+
+fn take_if_on(change: &mut WriteTransaction<'_>, backup: &BackupContents, mark: Mark<'_>) -> Result<()> {
+    let value = mark.find_in(&backup.logout_counters);
+    if value % 2 == 1 { mark.raise(change, value) } else { Ok(()) }
+}
+
+/// Warns if the backup has marks that the token has missed. It takes none, for the reason at [`take_logout_counters`].
+pub(super) fn warn_of_lost_marks(records: &impl ReadRecords, backup: &BackupContents) {
+    let is_lost = |(subject, value): &(Id, u64)| {
+        is_mark(*subject) && logout_count(records, *subject).is_ok_and(|own| own < *value)
+    };
+    if backup.logout_counters.iter().any(is_lost) {
+        log::warn!(
+            "the backup is newer than this token was, so its removals of approvers and withdrawals of trust may be lost: \
+             if this token had none of its own, move it aside, and restore again"
+        );
     }
-    Ok(())
 }

@@ -40,13 +40,13 @@ pub(super) enum RestorePath {
 
 /// Each kind of state in the order in which it is reapplied, with the paths that can overwrite it.
 const SURVIVORS: &[(Capture, &[RestorePath])] = &[
-    (withdrawn_trust, &[Whole, User, Key]),
     (approvers, &[Whole]),
     (backup_schedule, &[Whole]),
     (key_restrictions, &[Whole, User, Key]),
     (second_factors, &[Whole, User]),
     (locks, &[Whole, User, Merge]),
     (clients_and_marks, &[Whole]),
+    (withdrawn_trust, &[Whole, User, Key]),
     (logouts, &[Whole, User, Key, Merge]),
     (revoked_clients, &[Whole]),
 ];
@@ -119,7 +119,7 @@ impl Survivors<'_> {
 fn withdrawn_trust<'a>(_: &WriteTransaction<'_>, restore: &'a RestoreInputs<'a>) -> Result<Reapply<'a>> {
     Ok(Box::new(move |change, is_restored, outcome| {
         if let Some(distrusted) = restore.distrusted {
-            outcome.notices.untrusted = distrusted.apply(change, is_restored)?;
+            outcome.notices.untrusted = distrusted.apply(change, restore.contents, is_restored)?;
         }
         for object in &mut outcome.details.objects {
             object.trusted &= !outcome.notices.untrusted.contains(&object.id);

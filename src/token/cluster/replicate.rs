@@ -88,6 +88,7 @@ struct TransferSide<'a> {
 
 /// An object prepared for the destination, in the form in which it will be stored.
 struct PreparedCopy {
+    is_distrusted: bool,
     row: RecordRow,
     /// The destination token's records of the users who have access to the object.
     grantees: Vec<User>,
@@ -187,6 +188,10 @@ impl Token {
                              again",
                         ));
                     }
+                    if copied.is_distrusted {
+                        let header = copied.row.record.header;
+                        trusted::withdraw_trust(change, header.id, header.owner)?;
+                    }
                     let import_note = note(Event::ReplicatedIn, copied).detail("from", &origin);
                     change.audit(Some(transfer.destination.login), import_note)?;
                 }
@@ -238,10 +243,11 @@ impl Token {
             let private = present.record.header.owner != Id::NONE;
             policy::may_access_record(destination, Operation::Replicate, owner, private)?;
         }
+        let is_distrusted = transfer.is_distrusted_copy(&row)?;
         let grantees = self.resolve_grantees_at_destination(transfer, &mut row, owner)?;
         transfer.check_integrity(&row)?;
         let result = transfer.decide_import_outcome(present.as_ref(), &row)?;
-        Ok(PreparedCopy { row, grantees, result })
+        Ok(PreparedCopy { row, grantees, result, is_distrusted })
     }
 
     /// Copies a user, including the password but not the objects, to another token. The caller must be an officer
@@ -281,6 +287,12 @@ impl Token {
         if transfer.bypasses_quorum()? {
             return Err(build_other_quorum_error("users"));
         }
+        let build_name_error =
+            || build_prohibited_error(format_args!("the destination has another user named {}", user.name));
+        // Check this before the approval is spent.
+        if transfer.destination.store.user_named(&user.name)?.is_some_and(|other| other.header.id != id) {
+            return Err(build_name_error());
+        }
         let import_note = PendingAuditEntry::of(Event::ReplicatedIn)
             .user(user.audit_principal())
             .detail("from", self.audit_origin_name(&transfer.source.store)?);
@@ -297,10 +309,7 @@ impl Token {
                     before.map_or(Ok(()), |before| check_objects_stay_readable(change, &before))?;
                     change.audit(Some(transfer.destination.login), import_note)
                 }
-                ImportOutcome::Rejected(_) => Err(build_prohibited_error(format_args!(
-                    "the destination has another user named {}",
-                    user.name
-                ))),
+                ImportOutcome::Rejected(_) => Err(build_name_error()),
                 ImportOutcome::Unchanged | ImportOutcome::LocalIsNewer | ImportOutcome::Destroyed => Ok(()),
             }
         })?;
@@ -488,13 +497,28 @@ impl CloneTransfer<'_> {
     /// Returns whether an officer has trusted an object of the user at the source. Trust is in an index term at first,
     /// and in the record once its owner has rewritten it.
     fn is_trusted(&self, row: &RecordRow) -> Result<bool> {
+        Ok(self.decrypt_object(row)?.flag(CKA_TRUSTED))
+    }
+
+    /// Returns whether only a mark of the source, which is not copied, keeps this object from being trusted. An officer
+    /// cannot tell that of a private object.
+    fn is_distrusted_copy(&self, row: &RecordRow) -> Result<bool> {
+        if self.source.login.role == Role::Officer && row.record.header.owner != Id::NONE {
+            return Ok(false);
+        }
+        let object = self.decrypt_object(row)?;
+        Ok(object.flag(CKA_TRUSTED)
+            && !trusted::obey_withdrawals(&*self.source.store, object)?.flag(CKA_TRUSTED))
+    }
+
+    fn decrypt_object(&self, row: &RecordRow) -> Result<Object> {
         let (store, header) = (&self.destination.store, &row.record.header);
         let wrapped = row.keys.iter().find(|(grantee, _)| *grantee == self.source.login.user);
         let key =
             wrapped.map(|(_, wrapped)| open_data_key(self.source.login, header.id, wrapped)).transpose()?;
         let body = store.decrypt_body(&row.record, key.as_ref().map_or(BodyKey::Seal, BodyKey::Data))?;
         let has_term = |term: &_| Ok(store.row_has_term(row, header.owner, term));
-        Ok(trusted::apply_trust_with(header, Object::decode(&body)?, has_term)?.flag(CKA_TRUSTED))
+        trusted::apply_trust_with(header, Object::decode(&body)?, has_term)
     }
 
     /// Decides whether the source's or the destination's version of a record wins, by the same rules as replication

@@ -132,6 +132,9 @@ impl Token {
     fn try_finish_rotation(&self, access: Access<'_>, handle: Handle) -> Result<RotatedKey> {
         let (found, key) = self.resolve_and_authorize(access, Operation::Rotate, handle)?;
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
+        if version::is_retired(key.object()) {
+            return Err(Error::ActionProhibited.because("this version is retired: its rotation is finished"));
+        }
         let next = self.pending_versions_of(access, key.object())?.pop().ok_or(Error::ActionProhibited)?;
         let old = self.collect_key_pair_objects(access, found.ok_or(Error::ActionProhibited)?)?;
         let new = self.collect_key_pair_objects(access, next)?;
@@ -219,7 +222,9 @@ impl Token {
         };
         // The private key comes first, because any user can store its public key under another id.
         for class in [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY] {
-            let keys = self.find_and_decrypt_token_objects(access, class, Some(&term))?;
+            let mut keys = self.find_and_decrypt_token_objects(access, class, Some(&term))?;
+            // SoftHSM2 chooses no id, so the drop-in does only where a rotation has chosen the key's.
+            keys.retain(|one| self.config.drop_in.is_none() || version::number(one.key.object()) > 1);
             if let Some(id) = keys.iter().map(|one| one.key.object().bytes(CKA_ID)).find(|id| !id.is_empty())
             {
                 certificate.set(CKA_ID, Value::Bytes(id.to_vec()));

@@ -216,6 +216,18 @@ fn write_related_object(
     write_next_revision(change, login, other, object, request.sharing_changes)
 }
 
+/// Returns the entry for a suspension or resumption that changes only other versions than the named one.
+fn audit_suspension_of_others(
+    request: &ChangeRequest<'_>,
+    named: &DecryptedObject,
+    others: &[DecryptedObject],
+) -> Option<PendingAuditEntry> {
+    let Some(Value::Bool(suspends)) = request.suspended else { return None };
+    let changes = |key: &DecryptedObject| key.key.flag(CKA_STRONGROOM_SUSPENDED) != suspends;
+    (!changes(named) && others.iter().any(changes))
+        .then(|| PendingAuditEntry::of(if suspends { Event::Suspend } else { Event::Resume }))
+}
+
 /// Writes the changed `object`, even if it is a key whose attributes seem unchanged: an earlier release updates only the
 /// attributes, so they may disagree with the restrictions record.
 fn write_named_object(
@@ -327,7 +339,7 @@ impl Token {
         access: Access<'_>,
         found: DecryptedObject,
         object: Object,
-        audit_entries: Vec<PendingAuditEntry>,
+        mut audit_entries: Vec<PendingAuditEntry>,
         request: &ChangeRequest<'_>,
         applies_to_all: bool,
     ) -> Result<()> {
@@ -344,6 +356,7 @@ impl Token {
         if !applies_to_all {
             others.clear();
         }
+        audit_entries.extend(audit_suspension_of_others(request, &found, &others));
         match request.sharing_changes {
             [] if restriction_changes.is_empty() => others.clear(),
             changes if find_recipient(changes).is_some() => {

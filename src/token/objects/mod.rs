@@ -18,7 +18,7 @@ pub(crate) mod restrictions;
 mod result_size;
 pub(super) mod rotation;
 pub(super) mod sealed;
-mod session_copies;
+pub(crate) mod session_copies;
 pub(crate) mod sharing;
 pub(crate) mod transport_keys;
 pub(super) mod trusted;
@@ -80,7 +80,7 @@ impl Token {
         self.index.write().reserve(objects.len())?;
         let mut new_objects = Vec::new();
         for mut object in objects {
-            if object.is_token() && object.class() == CKO_CERTIFICATE && self.config.drop_in.is_none() {
+            if object.is_token() && object.class() == CKO_CERTIFICATE {
                 self.assign_certificate_id(access, &mut object)?;
             }
             let (id, sharing_changes) = self.assign_new_id(access, &mut object)?;

@@ -26,7 +26,7 @@ use crate::records::object::DecryptedObject;
 use crate::transaction::WriteDurability;
 use crate::{Access, Token};
 use cryptoki_sys::*;
-use grounds::OpeningGrounds;
+use grounds::{OpeningGrounds, UserStanding, read_standing};
 use opening::{EndReason, KeyRevision, build_closed_error};
 use shares::ShareRecipient;
 use std::collections::BTreeSet;
@@ -60,6 +60,7 @@ struct PendingOpening {
     /// The key in its stored form. The last approver has no login with which to read it.
     closed_key: Arc<Key>,
     revision: KeyRevision,
+    requester: Option<UserStanding>,
 }
 
 fn check_terms(key: &Key, terms: &OpeningTerms) -> Result<()> {
@@ -109,6 +110,7 @@ impl Token {
         check_terms(&record.key, &terms)?;
         let authority =
             closed::authority_with_shares(&*self.store()?, record.header.id, record.key.object())?;
+        let requester = access.login.map_or(Ok(None), |login| read_standing(&*self.store()?, login.user))?;
         let act = build_act(&closed::key_name(&record), &terms);
         let request = self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
             let request =
@@ -121,7 +123,13 @@ impl Token {
         let (statement, closed_key) = (request.statement.clone(), record.key);
         let mut openings = self.openings.write();
         openings.requested.retain(|other| other.statement.nonce != id);
-        openings.requested.push(Arc::new(PendingOpening { statement, terms, closed_key, revision }));
+        openings.requested.push(Arc::new(PendingOpening {
+            statement,
+            terms,
+            closed_key,
+            revision,
+            requester,
+        }));
         Ok(request)
     }
 
@@ -151,6 +159,12 @@ impl Token {
             let approved = self.spend_request(change, id)?;
             if approved.statement != requested.statement {
                 return Err(Error::ActionProhibited.because("the request was altered in the token's file"));
+            }
+            if let Some(requester) = &requested.statement.requester
+                && read_standing(change, requester.id)? != requested.requester
+            {
+                return Err(Error::ActionProhibited
+                    .because("the requester was locked or logged out after the request"));
             }
             let mut object = self.reconstruct_approved(&approved, requested.closed_key.object())?;
             if requested.terms.is_audited() {

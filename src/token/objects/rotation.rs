@@ -168,10 +168,12 @@ fn generate_next_key_pair(
             [key, version::public_key_template(private)].concat()
         }
     };
-    if rsa_weakness::find_rsa_key_weakness(private).is_some() {
-        // The successor of a weak RSA key gets the default exponent, 65537.
+    if key_type == CKK_RSA {
+        // The owner can replace the public key without approval. A weak key's successor gets the default, 65537.
+        let is_weak = rsa_weakness::find_rsa_key_weakness(private).is_some();
+        let exponent = if is_weak { &[1, 0, 1] } else { private.bytes(CKA_PUBLIC_EXPONENT) };
         template.retain(|(kind, _)| *kind != CKA_PUBLIC_EXPONENT);
-        template.push((CKA_PUBLIC_EXPONENT, Value::Bytes(vec![1, 0, 1])));
+        template.push((CKA_PUBLIC_EXPONENT, Value::Bytes(exponent.to_vec())));
     }
     // Only the drop-in creates keys with explicit parameters, so the successor names its curve.
     if let Some(curve) = Curve::from_explicit_params(private.bytes(CKA_EC_PARAMS)) {

@@ -58,7 +58,7 @@ pub(super) fn link_copy_to_trust(original: &Key, copy: &mut Object) -> Result<()
 }
 
 /// Clears CKA_TRUSTED of an object that was just read, if an officer has withdrawn trust from its original or a copy.
-pub(super) fn obey_withdrawals(records: &impl ReadRecords, mut object: Object) -> Result<Object> {
+pub(crate) fn obey_withdrawals(records: &impl ReadRecords, mut object: Object) -> Result<Object> {
     if object.flag(CKA_TRUSTED) {
         let fingerprint = object.content_fingerprint(&fingerprint_key(records));
         let ancestors: Vec<_> =

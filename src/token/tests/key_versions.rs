@@ -208,3 +208,12 @@ fn pending_version_cannot_be_rotated() {
     assert_eq!(token.rotate_routinely(alice, pending).err(), Some(Error::ActionProhibited));
     assert_eq!(token.find(alice, &label_template("k")).unwrap(), [family.active_version()]);
 }
+
+#[test]
+fn rotation_cannot_finish_twice() {
+    let family = VersionedKey::new();
+    let (token, alice, old) = (&family.token, read_write_access(&family.alice), family.active_version());
+    token.prepare_rotation(alice, old).unwrap();
+    token.finish_rotation(alice, old).unwrap();
+    assert_eq!(token.finish_rotation(alice, old).err(), Some(Error::ActionProhibited));
+}

@@ -236,8 +236,13 @@ impl SourceObject {
                     Ok::<_, ImportError>(bytes.map(CK_ULONG::from_ne_bytes))
                 };
                 let mut key = value(CKA_VALUE)?.map_or_else(|| self.export_by_wrapping(session), Ok)?;
-                // SoftHSM2 pads the key with zeros to a whole block before it wraps it.
-                key.truncate(number(CKA_VALUE_LEN)?.map_or(key.len(), |length| length as usize));
+                // SoftHSM2 pads the key with zeros to a whole block before it wraps it. A key that it has unwrapped has
+                // the length 0.
+                key.truncate(
+                    number(CKA_VALUE_LEN)?
+                        .filter(|length| *length > 0)
+                        .map_or(key.len(), |length| length as usize),
+                );
                 KeyFileContent::Secret(number(CKA_KEY_TYPE)?.unwrap_or(CKK_GENERIC_SECRET), key)
             }
             _ => {

@@ -19,9 +19,9 @@ pub(super) struct OpeningGrounds {
 }
 
 /// The time of a user's last lock, and their logout counter. Both still differ after an unlock.
-type UserStanding = (Option<u64>, u64);
+pub(super) type UserStanding = (Option<u64>, u64);
 
-fn read_standing(records: &impl ReadRecords, id: Id) -> Result<Option<UserStanding>> {
+pub(super) fn read_standing(records: &impl ReadRecords, id: Id) -> Result<Option<UserStanding>> {
     let user = records.user(id)?.filter(|user| !user.is_locked_by_officer());
     user.map(|user| Ok((user.last_lock, logout_count(records, id)?))).transpose()
 }
