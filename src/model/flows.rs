@@ -372,8 +372,8 @@ pub mod payload {
 
 /// Flow 4: a wrapping or unwrapping key.
 ///
-/// Condition: The mechanisms of flow 3. A secret key that unwraps, or wraps sensitive keys, has no data usage. What it
-/// unwraps is hidden.
+/// Condition: The mechanisms of flow 3, but a readable key may have a shorter CCM nonce.
+/// A secret key that unwraps, or wraps sensitive keys, has no data usage. What it unwraps is hidden.
 ///
 /// Assumption: As for flow 3, with AES as an ideal cipher.
 pub mod wrapping_key {

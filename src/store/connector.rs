@@ -147,10 +147,6 @@ impl Connector {
         vfs::find_unlinked_wal(self.file?)
     }
 
-    pub(crate) fn revoke_if_unlocked(&self) {
-        self.file.into_iter().for_each(vfs::revoke_if_unlocked);
-    }
-
     /// Returns whether the WAL or WAL index has been unlinked and no other process uses the file.
     pub(crate) fn is_sole_user_of_unlinked_wal(&self) -> bool {
         self.file.is_some_and(|file| vfs::is_only_user_of_unlinked_wal(|one| one == file))

@@ -115,7 +115,8 @@ impl Store {
     /// Prepares for an ordinary write. Returns `DeviceMemory` if the only free disk space is that set aside for
     /// recording failed logins.
     pub(super) fn prepare_to_write(&self) -> Result<()> {
-        self.connector.revoke_if_unlocked();
+        // This notices if the process has lost its locks, and with them its WAL. The write then opens the file again.
+        self.connector.unlinked_wal();
         self.close_read_only_reader();
         match self.connector.disk_reserve().is_depleted(self.connector.resolved_path()) {
             true => Err(disk_full_error(

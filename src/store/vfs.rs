@@ -28,7 +28,7 @@ pub(crate) use descriptors::{
     holds_locks, revoke_all as revoke_descriptors, revoke_all_if_any_closed as check_descriptors,
 };
 pub(crate) use marker_locks::is_used_by_others;
-pub(crate) use shared_wal::{find_unlinked_wal, is_only_user_of_unlinked_wal, revoke_if_unlocked};
+pub(crate) use shared_wal::{find_unlinked_wal, is_only_user_of_unlinked_wal};
 pub(crate) use wal_hooks::last_wal_conflict;
 pub(crate) use wal_index::WalIndexHeader;
 

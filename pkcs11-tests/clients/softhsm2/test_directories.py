@@ -8,7 +8,17 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 import pexpect
-from harness import DROP_IN, P256, PINS, REAL, Case, Refused, mechanism, outcome, template
+from harness import (
+    DROP_IN,
+    P256,
+    PINS,
+    REAL,
+    Case,
+    Refused,
+    mechanism,
+    outcome,
+    template,
+)
 
 TOOL = "pkcs11-tool --module $MODULE --login --pin 1234"
 GENERATE = f"{TOOL} --keypairgen --key-type EC:prime256v1 --id 01"

@@ -57,22 +57,6 @@ struct OpenConnection {
     marker: Option<MarkerLock>,
 }
 
-impl OpenConnection {
-    fn revoke_if_unlocked(&self) {
-        if self.marker.is_some_and(|mark| marker_locks::is_released(self.descriptor, mark)) {
-            descriptors::revoke_all();
-        }
-    }
-}
-
-/// Makes every store open its files again if the application has opened and closed this one, as when it copies it. That
-/// releases the process's locks, so another process may have replaced the WAL.
-pub(crate) fn revoke_if_unlocked(file: FileId) {
-    if let Some(entry) = connections().iter().find(|entry| entry.file == file && entry.pair.is_some()) {
-        entry.revoke_if_unlocked();
-    }
-}
-
 static CONNECTIONS: Mutex<Vec<OpenConnection>> = Mutex::new(Vec::new());
 
 /// Locks and returns this process's list of SQLite connections, after removing those whose file descriptors have been
@@ -259,7 +243,10 @@ pub(crate) fn find_unlinked_wal(file: FileId) -> Option<(PathBuf, PathBuf)> {
     // Check whether the application has closed one of SQLite's descriptors. If so, this process lost its file locks,
     // another process deleted the WAL legitimately, and there is nothing to recover.
     descriptors::revoke_all_if_any_closed();
-    entry.revoke_if_unlocked();
+    // It also loses them if the application opens and closes the file itself, as when it copies it.
+    if entry.marker.is_some_and(|mark| marker_locks::is_released(entry.descriptor, mark)) {
+        descriptors::revoke_all();
+    }
     if entry.generation != descriptors::generation() {
         return None;
     }
