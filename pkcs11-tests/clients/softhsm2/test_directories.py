@@ -91,7 +91,7 @@ class Directories(Case):
     def test_a_token_is_set_aside_with_its_seal_key(self):
         token = self.ours.make_token()
         self.sh(f"{BACK_UP}; echo damage | dd of={token}/token.db conv=notrunc")
-        advice = re.search("mkdir.*done", self.sh(f"strongroom --softhsm2-token {token} {RESTORE}", fails=True))[0]
+        advice = re.search("mkdir[^`]*", self.sh(f"strongroom --softhsm2-token {token} {RESTORE}", fails=True))[0]
         self.sh(f"{advice}; cmp {token}/token.seal {token}/previous-token/token.seal")
 
     def test_triple_des_is_refused_before_its_check_value_is_compared(self):
@@ -210,7 +210,7 @@ class Directories(Case):
         token = self.ours.make_token()
         self.sh(f"{GENERATE}; {BACK_UP}; echo damage | dd of={token}/token.db conv=notrunc")
         restore = f"strongroom --softhsm2-token {token} {RESTORE}"
-        advice = re.search("mkdir.*done", self.sh(restore, fails=True))[0]
+        advice = re.search("mkdir[^`]*", self.sh(restore, fails=True))[0]
         self.sh(f"{advice}; {restore}; {SIGN}; strongroom --softhsm2-token one verify")
 
     def test_the_empty_directory_of_tokens_does_not_become_a_token(self):

@@ -501,11 +501,13 @@ fn closing_a_key_closes_its_retired_and_pending_versions() {
 }
 
 #[test]
-fn pending_opening_ends_with_its_requesters_logout() {
+fn pending_opening_ends_with_its_requesters_lock() {
     let token = ClosedKeyToken::new();
     let (_host, ca) = token.serve();
     let request = run_for_json(&ca, &["key", "open", "root"]);
-    run_for_json(&token.config, &["user", "logout", "user"]);
+    for command in ["lock", "unlock"] {
+        run_for_json(&token.config, &["user", command, "user"]);
+    }
     let mut approval = token.approvers.approve_command(&ca, request["request"].as_str().expect("an ID"), TWO);
     assert_contains(&approval.expect_failure(), "locked or logged out");
 }
