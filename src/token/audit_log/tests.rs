@@ -351,7 +351,7 @@ fn reinitialised_token_records_the_old_log_tip() {
     let token = fixture.open_token();
     let before = token.store().unwrap().audit_log_end().unwrap().tip;
     let id = token.store().unwrap().token_id();
-    token.initialize(OFFICER_PIN, "anew").unwrap();
+    token.initialize(OFFICER_PIN, "next").unwrap();
     let first = &fixture.audit_entries()[0];
     assert_eq!((&*first.event, &first.details["former_token"]), ("token-initialized", &id.to_string()));
     let tip = (&first.details["former_sequence"], &first.details["former_hash"]);
@@ -399,7 +399,7 @@ fn syslog_receives_the_initialisation_of_a_token() {
     let logger = UnixDatagram::bind(&socket).unwrap();
     logger.set_nonblocking(true).unwrap();
     fixture.config.audit_syslog = Some(socket);
-    fixture.open_token().initialize(OFFICER_PIN, "anew").unwrap();
+    fixture.open_token().initialize(OFFICER_PIN, "next").unwrap();
     let mut bytes = [0; 2048];
     while !String::from_utf8_lossy(&bytes).contains("token-initialized") {
         logger.recv(&mut bytes).expect("the entry token-initialized");
