@@ -227,13 +227,18 @@ impl Etcd {
 
     /// Restores all members from a snapshot, as an operator would. The cluster's id stays the same.
     pub fn restore_snapshot(&mut self, name: &str) {
+        self.restore_snapshot_with(name, &[]);
+    }
+
+    /// Like [`Etcd::restore_snapshot`], with extra options for `etcdctl snapshot restore`.
+    pub fn restore_snapshot_with(&mut self, name: &str, options: &[&str]) {
         for member in 0..3 {
             self.kill_member(member);
             let data = format!("etcd-{member}");
             std::fs::remove_dir_all(self.directory.join(&data)).expect("data");
             let mut restore = Command::new("etcdctl");
             restore.current_dir(&self.directory).env("ETCDCTL_API", "3");
-            restore.args(["snapshot", "restore", name, "--name", &format!("m{member}")]);
+            restore.args(["snapshot", "restore", name, "--name", &format!("m{member}")]).args(options);
             restore.args(["--data-dir", &data, "--initial-cluster", &self.initial_cluster_option()]);
             run(restore.args(["--initial-advertise-peer-urls", &self.peer_url(member)]));
         }

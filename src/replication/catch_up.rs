@@ -49,6 +49,14 @@ impl Replica<'_> {
         let (metadata_count, mut seen) = ((first.kvs.len() + epochs.kvs.len()) as u64, HashSet::new());
         let last_read = self.member.store.position()?;
         let reason = self.full_resync_reason(client, &header).await?;
+        let is_same_etcd = was_member && last_read.etcd_cluster_id == header.cluster_id;
+        // A restored etcd can keep its id, and uses its revisions again.
+        let is_same_history = is_same_etcd
+            && last_read.revision <= header.revision
+            && match &self.etcd.newest {
+                Some(newest) if reason.is_some() => newest.exists_in(client).await?,
+                _ => true,
+            };
         if let Some(reason) = reason {
             (self.etcd.newest, self.etcd.position) = (None, ReplicationPosition::default());
             self.etcd.record_revisions.clear();
@@ -61,11 +69,11 @@ impl Replica<'_> {
         self.apply_page(epochs.kvs, &mut seen)?;
         self.check_still_member_with_current_key()?;
         let count = self.read_pages(client, header.revision, &mut seen, progress).await?;
-        if was_member && last_read.etcd_cluster_id == header.cluster_id {
-            self.record_missed_changes(last_read.revision)?;
-        } else if self.member.store.ring().epochs.len() > 1 {
-            // This etcd is new to the host, and the members are still signing a removed host's records again.
+        if !is_same_history && self.member.store.ring().epochs.len() > 1 {
+            // The members are still signing a removed host's records again, and any of those may be new to this host.
             self.record_missed_changes(0)?;
+        } else if is_same_etcd {
+            self.record_missed_changes(last_read.revision)?;
         }
         self.forget_settled_changes()?;
         if reason.is_some() {

@@ -6,8 +6,9 @@
 
 use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
+use pkcs11_tests::cli::assert_contains;
 use pkcs11_tests::keys::{bytes, no, number, yes};
-use pkcs11_tests::wait::poll_until_some;
+use pkcs11_tests::wait::{poll_until_some, wait_until};
 use serde_json::Value;
 
 /// Captures all keys and values under an etcd prefix, as an attacker might.
@@ -80,6 +81,90 @@ fn values_of_a_removed_host_count_as_refused_only_after_the_reencryption() {
 
     hosts.etcd.put(key, value);
     poll_until_some("A refuses the replay", || (hosts.status(A)["refused"] != 0).then_some(()));
+}
+
+#[test]
+fn failed_write_during_reencryption_keeps_the_epoch_open() {
+    let mut hosts = TestCluster::with_first_host(&[]);
+    hosts.strongroom(A, &["key", "create", "key"], "");
+    hosts.assert_converged(&[A]);
+    hosts.kill_agent(A);
+    hosts.strongroom(A, &["cluster", "rotate"], "");
+
+    // The expression overflows for any 16-byte id, so only the write that queues etcd's old values fails.
+    let fault = format!("CREATE INDEX fault ON outbox (abs({} - length(id)))", i64::MIN + 16);
+    let file = rusqlite::Connection::open(hosts.file(A)).expect("the token file");
+    file.execute_batch(&fault).expect("an empty outbox");
+    hosts.spawn_agent(A);
+    wait_until("the write fails", || hosts.log(A).contains("integer overflow"));
+    file.execute_batch("DROP INDEX fault").expect("drop the index");
+    drop(file);
+
+    wait_until("the epoch ends", || hosts.log(A).contains("earlier epochs are closed"));
+    assert_contains(&hosts.strongroom(A, &["cluster", "verify"], ""), " 0 differ");
+}
+
+#[test]
+fn host_that_missed_a_removal_is_stale_in_a_new_etcd() {
+    miss_a_removal(
+        |_| {},
+        |hosts| {
+            // A linearizable read waits until the member that provides the snapshot has applied the removal.
+            hosts.etcd.wait_for_member(0);
+            hosts.etcd.save_snapshot("removed");
+            hosts.etcd.restore_snapshot_with("removed", &["--initial-cluster-token", "another"]);
+        },
+    );
+}
+
+#[test]
+fn host_that_missed_a_removal_is_stale_in_a_restored_etcd() {
+    let reuse_revisions = |hosts: &mut TestCluster| {
+        hosts.etcd.save_snapshot("early");
+        hosts.etcd.put_repeatedly("unrelated", 200);
+        hosts.start_agent(C);
+        hosts.strongroom(C, &["key", "create", "late"], "");
+        hosts.assert_all_converged();
+        hosts.kill_agent(C);
+        hosts.etcd.restore_snapshot("early");
+        for host in [A, B] {
+            wait_until("the host notices the restore", || hosts.log(host).contains("etcd was rolled back"));
+        }
+    };
+    miss_a_removal(reuse_revisions, |_| {});
+}
+
+/// C is away while B deletes a key and is removed.
+fn miss_a_removal(before_deletion: fn(&mut TestCluster), after_removal: fn(&mut TestCluster)) {
+    let mut hosts = TestCluster::with_first_host(&[]);
+    for (host, name) in [(B, "b"), (C, "c")] {
+        hosts.join(host, name);
+        hosts.start_agent(host);
+    }
+    let has_key = |hosts: &TestCluster, host| hosts.strongroom(host, &["key", "list"], "").contains("doomed");
+    let doubt = |hosts: &TestCluster, host| {
+        let status = poll_until_some("the agent has a status", || hosts.replicator_status(host));
+        status["doubt"].as_str().map(str::to_owned)
+    };
+    hosts.strongroom(B, &["key", "create", "doomed", "--type", "AES-256"], "");
+    wait_until("all have the key", || has_key(&hosts, A) && has_key(&hosts, C));
+    hosts.assert_all_converged();
+    hosts.kill_agent(C);
+    before_deletion(&mut hosts);
+    hosts.strongroom(B, &["key", "delete", "doomed", "--yes"], "");
+    wait_until("A has the deletion", || !has_key(&hosts, A));
+
+    // Without its agent, A does not sign B's records again.
+    hosts.kill_agent(A);
+    hosts.kill_agent(B);
+    hosts.strongroom(A, &["cluster", "remove", "b"], "");
+    after_removal(&mut hosts);
+    hosts.start_agent(C);
+    assert_contains(&doubt(&hosts, C).expect("C should be stale"), "missed changes of a removed host");
+
+    hosts.start_agent(A);
+    wait_until("neither host is in doubt", || doubt(&hosts, A).is_none() && doubt(&hosts, C).is_none());
+    assert!(!has_key(&hosts, C));
 }
 
 fn remove_host_b(hosts: &mut TestCluster) {
