@@ -191,6 +191,7 @@ fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
                 "add a new seal with `strongroom seal add`, switch every program's configuration to it, and then \
                  remove this seal with `strongroom seal remove`.",
             ),
+            Error::DeviceError => failure.hint("the seal's file may have a new key already: repeat the command, and keep a copy of the file."),
             Error::DeviceMemory => Failure::new("The disk is full. The old seal still works, but its file may have a new key already.")
                 .hint("free some space, repeat the command, and keep a copy of the file."),
             _ => failure,

@@ -17,7 +17,7 @@ const MAX_VALUE_LENGTH: CK_ULONG = attribute::MAX_VALUE_LENGTH as CK_ULONG;
 /// could otherwise describe billions of them.
 const MAX_NESTED_LENGTH: CK_ULONG = 2 * MAX_VALUE_LENGTH;
 /// A longer value is copied only if the caller has the memory, because many values can share the same bytes.
-const MAX_UNCHECKED_VALUE_LENGTH: CK_ULONG = 4 << 10;
+pub(crate) const MAX_UNCHECKED_VALUE_LENGTH: CK_ULONG = 4 << 10;
 /// The capacity that a service provides for most attributes with a stale length, in bytes.
 const STALE_BUFFER_LENGTH: usize = 64 << 10;
 

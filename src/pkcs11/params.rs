@@ -17,6 +17,7 @@ pub(crate) use tls::write_derivation_outputs;
 use super::memory::{bytes, output_buffer, read};
 use super::remote::{declare_in_out, is_recording};
 use super::{trace, trace_format};
+use crate::attributes::MAX_UNCHECKED_VALUE_LENGTH;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
@@ -235,11 +236,10 @@ unsafe fn read_struct<T: Copy>(pointer: *const u8, length: CK_ULONG) -> Result<T
 
 /// Copies the bytes that a field of a parameter points to.
 unsafe fn copy_bytes(pointer: *const u8, length: CK_ULONG) -> Result<Vec<u8>> {
-    const MAX_UNCHECKED_FIELD_LENGTH: usize = 4096;
     // SAFETY: the caller guarantees that `pointer` is NULL or valid for `length` bytes.
     let field = unsafe { borrow_bytes(pointer, length)? };
     // Many fields of one request can name the same bytes.
-    if field.len() > MAX_UNCHECKED_FIELD_LENGTH {
+    if length > MAX_UNCHECKED_VALUE_LENGTH {
         heap::check_allocation(field.len())?;
     }
     Ok(field.to_vec())

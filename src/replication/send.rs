@@ -81,9 +81,7 @@ impl Replica<'_> {
                     for row in records {
                         let id = row.record.header.id;
                         let must_precede = is_user(&row);
-                        let sent_before = self.report.metrics.sent;
-                        self.send_record(client, row).await?;
-                        let is_stored = self.report.metrics.sent > sent_before;
+                        let is_stored = self.send_record(client, row).await?;
                         if is_conflict && failed_at.elapsed() >= conflict_time
                             || must_precede && !is_stored && self.member.store.is_awaiting_replication(id)?
                         {
@@ -223,38 +221,36 @@ impl Replica<'_> {
         Err(EtcdError::Refused(format!("the record of member {id} was not accepted")).into())
     }
 
-    /// Sends one record. If etcd has another version of it, conflict resolution decides which one wins.
+    /// Sends one record. If etcd has another version of it, conflict resolution decides which one wins. Returns whether etcd
+    /// has stored this one.
     async fn send_record(
         &mut self,
         client: &mut EtcdClient,
         row: RecordRow,
-    ) -> std::result::Result<(), ReplicationError> {
+    ) -> std::result::Result<bool, ReplicationError> {
         let id = row.record.header.id;
         for _ in 0..MAX_SEND_ATTEMPTS {
             if self.member.store.needs_reencryption(&row.record.header) {
                 // The cluster key was rotated after this record was read. Leave the record queued, so that the next
                 // batch re-encrypts and sends it.
-                return Ok(());
+                return Ok(false);
             }
             let put = self.encode_put(&row)?;
             let witness = (put.key.clone(), put.value.clone());
             match client.compare_and_swap(vec![put]).await {
                 Ok(Ok(revision)) => {
-                    return Ok(self.mark_batch_sent(Some(SentBatch {
-                        records: vec![row],
-                        witness,
-                        revision,
-                    }))?);
+                    self.mark_batch_sent(Some(SentBatch { records: vec![row], witness, revision }))?;
+                    return Ok(true);
                 }
                 Ok(Err(None)) => drop(self.etcd.record_revisions.insert(id, 0)),
                 Ok(Err(Some(stored))) => match self.resolve_conflict(&row, &witness.0, stored)? {
-                    true => return Ok(()),
+                    true => return Ok(false),
                     false => continue,
                 },
                 Err(EtcdError::InvalidRequest(reason)) => {
                     self.etcd.unsendable.insert(id, row.record.header);
                     self.report.warn(format!("etcd does not accept record {id}: {reason}"));
-                    return Ok(());
+                    return Ok(false);
                 }
                 Err(fault) => return Err(fault.into()),
             }

@@ -85,11 +85,12 @@ pub struct RunningWork {
 impl SlotState {
     fn of(host: &ServingState) -> SlotState {
         let (availability, freshness) = host.details();
+        let stale_reason = freshness.stale_reason.map(|reason| reason.to_string());
         SlotState {
             slot: host.slot(),
             state: availability_name(availability).to_owned(),
             in_cluster: freshness.is_member,
-            reason: freshness.stale_reason.map(|reason| reason.to_string()),
+            reason: host.find_reason_to_yield().map(str::to_owned).or(stale_reason),
             seconds_since_sync: freshness.synced_at.map(|time| boot_clock().saturating_sub(time).as_secs()),
             has_live_peer: freshness.has_live_peer,
         }

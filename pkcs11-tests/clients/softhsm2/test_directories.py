@@ -198,6 +198,13 @@ class Directories(Case):
         self.assertEqual({path.stat().st_uid for path in token.iterdir()}, {self.ours.tokens.stat().st_uid})
         self.assertIn("[[slot]]", self.sh("strongroom --softhsm2-token one serve --socket socket", fails=True))
 
+    def test_the_advice_of_doctor_names_the_token(self):
+        self.ours.make_token()
+        self.sh(f"{GENERATE}; for n in 1 2 3 4 5; do {TOOL}$n -O || true; done")
+        advice = re.search("`(strongroom[^`]* user unlock) NAME`", self.ours.run(f"{COMMAND} doctor 2>&1").stdout)[1]
+        self.assertIn("--softhsm2-token", advice)
+        self.sh(f"{advice} user; {SIGN}")
+
     def test_an_ambiguous_choice_of_token_is_refused(self):
         self.ours.make_token()
         self.sh(f"{BACK_UP}; strongroom --softhsm2-token ./one {RESTORE}; touch own.toml")

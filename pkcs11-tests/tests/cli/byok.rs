@@ -202,6 +202,15 @@ fn wrap_for_command_works_without_a_token() {
 }
 
 #[test]
+fn a_weak_transport_key_wraps_nothing() {
+    let vault = CliFixture::new();
+    vault.openssl("genpkey -algorithm RSA -pkeyopt rsa_keygen_pubexp:3 -out weak.key");
+    vault.openssl("pkey -in weak.key -pubout -out weak.pem");
+    let refusal = vault.expect_failure(1, &["key", "wrap-for", "weak.pem", "weak.key", "--out", "blob"]);
+    assert!(refusal.contains("public exponent") && !vault.path("blob").exists(), "{refusal}");
+}
+
+#[test]
 fn invalid_wrapped_keys_are_not_imported() {
     let vault = CliFixture::new();
     create_transport_key(&vault, "first");

@@ -2,6 +2,7 @@
 //! change. A full disk neither locks users out nor allows unlimited password guessing.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::role::{self, Role};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check};
@@ -340,4 +341,51 @@ fn role_full_disk() {
     for pin in ["abc:wrong-0", "abc:wrong-1", "abc:wrong-2", "abc:wrong-3", "abc:secret"] {
         assert_eq!(login(pin.as_bytes(), &[]), format_code(CKR_PIN_INCORRECT), "{pin}");
     }
+}
+
+#[test]
+fn nearly_full_disk_reports_partial_changes() {
+    run_in_mount_namespace("role_nearly_full_disk");
+}
+
+#[test]
+#[ignore = "runs in a namespace of its own"]
+fn role_nearly_full_disk() {
+    let original = tempfile::tempdir().expect("temporary directory");
+    let _fixture = DiskFixture::new(original.path(), &[]);
+    command_in(original.path(), "key create pair").expect_success();
+
+    let seal_key = |directory: &Path| std::fs::read(directory.join("token.seal")).expect("seal key");
+    let has_new_key = |copy: &Path| seal_key(copy) != seal_key(original.path());
+    cli::assert_contains(&fail_halfway(original.path(), "seal rotate", has_new_key), "may have a new key");
+
+    let has_date = |copy: &Path| command_in(copy, "key info pair").expect_success().contains("2020-01-01");
+    let line = "key set-validity pair --until 2020-01-01 --with-public";
+    cli::assert_contains(&fail_halfway(original.path(), line, has_date), "but not those of a public key");
+}
+
+fn command_in(directory: &Path, line: &str) -> Command {
+    cli::strongroom(&directory.join("config.toml"), &cli::words(line))
+}
+
+/// Runs a command on copies of a token with more and more free space, until it fails after a change. Checks that
+/// repeating it succeeds, and returns the failure's message.
+fn fail_halfway(original: &Path, line: &str, is_changed: impl Fn(&Path) -> bool) -> String {
+    let disk = tempfile::tempdir().expect("temporary directory");
+    mount(&["-t", "tmpfs", "-o", "size=16m,mode=700", "tmpfs"], disk.path());
+    let (copy, spare) = (disk.path().join("token"), disk.path().join("spare"));
+    for free_bytes in (0..1 << 20).step_by(8 << 10) {
+        Command::new("cp").arg("-a").arg(original).arg(&copy).expect_success();
+        std::fs::write(&spare, vec![1u8; free_bytes]).expect("spare");
+        fill_disk(disk.path());
+        std::fs::remove_file(&spare).expect("spare");
+        let message = command_in(&copy, line).expect_failure();
+        std::fs::remove_file(disk.path().join("filler")).expect("filler");
+        if is_changed(&copy) {
+            command_in(&copy, line).expect_success();
+            return message;
+        }
+        std::fs::remove_dir_all(&copy).expect("remove the copy");
+    }
+    panic!("`{line}` never changed the token");
 }

@@ -272,7 +272,7 @@ fn check_seals(check: String, token: &Token) -> Option<Finding> {
         return Some(Finding::error(check, format!("altered: {numbers}"), next));
     }
     let numbers = numbers(SealState::LeftOver)?;
-    let next = "Run `strongroom seal rotate` again, or `strongroom seal remove NUMBER`.";
+    let next = "Run `strongroom seal rotate` again, or `strongroom seal remove NUMBER`. Then copy the key file again.";
     Some(Finding::warning(check, format!("left over from an interrupted rotation: {numbers}"), next))
 }
 

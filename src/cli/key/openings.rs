@@ -18,9 +18,7 @@ pub(super) fn list_other_members(
 ) -> Result<Vec<String>, Failure> {
     let HostsInfo { name, names, .. } = context.session()?.hosts()?;
     let is_asked = |other: &String| {
-        hosts
-            .iter()
-            .any(|host| host.member.as_ref().map_or(Some(&name), |one| one.name.as_ref()) == Some(other))
+        hosts.iter().any(|host| host.member.as_ref().and_then(|one| one.name.as_ref()) == Some(other))
     };
     Ok(names.into_iter().flatten().filter(|other| *other != name && !is_asked(other)).collect())
 }

@@ -19,7 +19,7 @@ use strongroom_base::notices::note_skipped;
 use strongroom_crypto::Secret;
 use strongroom_crypto::pkcs8::{self, PublicKey};
 use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
-use strongroom_model::mechanism::Key;
+use strongroom_model::mechanism::{Key, rsa_weakness};
 use strongroom_model::object::{Object, Value, text, transport};
 use strongroom_operations::key::names::argument;
 use strongroom_operations::key::state::date_days_from_now;
@@ -125,6 +125,9 @@ impl WrapFor {
             (CKA_MODULUS, Value::Bytes(rsa.modulus)),
             (CKA_PUBLIC_EXPONENT, Value::Bytes(rsa.public_exponent)),
         ]);
+        if let Some(weakness) = rsa_weakness::find_rsa_key_weakness(&object) {
+            return Err(failure!("{path} is too weak for a transport key: {weakness}."));
+        }
         let key = Arc::new(Key::new(object));
         match key.size() {
             2048.. => Ok(key),

@@ -9,7 +9,8 @@
 //! (`token/objects/certified_rotation.rs`).
 
 use super::attribute::{
-    AttributeType, CKA_NSS_DB, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
+    AttributeType, CKA_NSS_DB, CKA_STRONGROOM_APPROVALS_NEEDED, CKA_STRONGROOM_APPROVERS,
+    CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
 };
 use super::rules::{AttributeRules, COMPUTED_BY_TOKEN, OFFICER_ONLY, SECRET_MATERIAL, SET_BY_MECHANISM};
 use super::{Object, Template, Value};
@@ -242,7 +243,10 @@ pub fn next_version_template(object: &Object, today: [u8; 8]) -> Result<Template
             rule.has(COMPUTED_BY_TOKEN | SET_BY_MECHANISM | SECRET_MATERIAL | OFFICER_ONLY)
         };
         let new = PER_VERSION_ATTRIBUTES.contains(kind) || has_expired && *kind == CKA_END_DATE;
-        declined && !new && rules.find(*kind).is_some_and(|rule| !own(rule))
+        // Earlier releases let C_SetAttributeValue store these on a key without approvers.
+        let is_unused = matches!(*kind, CKA_STRONGROOM_APPROVERS | CKA_STRONGROOM_APPROVALS_NEEDED)
+            && object.bytes(CKA_STRONGROOM_APPROVERS).is_empty();
+        declined && !new && !is_unused && rules.find(*kind).is_some_and(|rule| !own(rule))
     };
     Ok(object.attributes().into_iter().filter(chosen).map(|(kind, value)| (kind, value.clone())).collect())
 }

@@ -145,6 +145,9 @@ pub(super) fn find_versions_of_others(
             new.push(row);
         }
     }
+    if new.is_empty() {
+        return Ok(Vec::new());
+    }
     let mut series = list_closed_series(records)?;
     series.retain(|first| new.iter().any(|row| is_version_of(records, row, *first)));
     let mut keys = closed::closed_keys(records)?;

@@ -100,7 +100,7 @@ pub fn is_restrictions_record(id: Id) -> bool {
 
 /// Returns the id of the key's first version, or `None` unless the object is a private or secret key stored in the
 /// token file.
-fn first_version_id(object: &Object, id: Id) -> Option<Id> {
+pub(super) fn first_version_id(object: &Object, id: Id) -> Option<Id> {
     version::is_rotatable_key(object).then(|| Id::parse(&version::series(object)).unwrap_or(id))
 }
 

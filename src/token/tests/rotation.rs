@@ -543,3 +543,15 @@ fn successor_of_a_retired_key_that_only_unwraps_does_not_sign() {
     let third = load_object(&token, &alice, token.rotate(access, first).unwrap().key);
     assert!(third.flag(CKA_UNWRAP) && !third.flag(CKA_SIGN));
 }
+
+#[test]
+fn key_with_a_stored_empty_list_of_approvers_rotates() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = log_in_user(&token, "alice");
+    let access = read_write_access(&alice);
+    let mut key = make_aes_key("k", true);
+    key.set(CKA_STRONGROOM_APPROVERS, Value::Bytes(Vec::new()));
+    let next = token.rotate(access, insert_object(&token, access, key).unwrap()).unwrap();
+    assert!(load_object(&token, &alice, next.key).get(CKA_STRONGROOM_APPROVERS).is_none());
+}

@@ -6,7 +6,7 @@ use super::opening::{EndReason, Opening};
 use crate::approvals::remove_request;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
-use crate::objects::restrictions::load_for_series;
+use crate::objects::restrictions::{first_version_id, load_for_series};
 use crate::records::object::{DecryptedObject, load_version_headers};
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
@@ -14,7 +14,6 @@ use std::sync::Arc;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
-use strongroom_model::object::version;
 use strongroom_model::token::Handle;
 use strongroom_protocol::admin::requests::openings::ClosedOpenings;
 use strongroom_store::{ReadRecords, Store};
@@ -123,7 +122,7 @@ impl Token {
 /// Returns the id of `key`, and if it is the active version, those of the other versions that the caller can see.
 fn list_named_versions(store: &Store, access: Access<'_>, key: &DecryptedObject) -> Result<Vec<Id>> {
     let id = key.header.id;
-    let series = Id::parse(&version::series(key.key.object())).unwrap_or(id);
+    let series = first_version_id(key.key.object(), id).unwrap_or(id);
     let active = load_for_series(store, series)?.and_then(|record| record.active_for(id.0));
     let mut versions = vec![id];
     if let Some(login) = access.login.filter(|_| active.map_or(series, |active| Id(active.id)) == id) {
