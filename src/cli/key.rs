@@ -32,6 +32,7 @@ use serde_json::json;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use strongroom_base::error::Error;
+use strongroom_model::key_change::KeyChange;
 use strongroom_operations::key::find::{find_key_to_give_up, find_private_or_secret, find_unique_key};
 use versions::VersionScope;
 
@@ -198,7 +199,7 @@ impl KeyCommand {
             KeyCommand::Share(sharing) => {
                 let (key, names) = (&sharing.key, sharing.names());
                 let found = find_private_or_secret(&session, key)?;
-                let selection = sharing.only.select(&session, found)?;
+                let selection = sharing.only.select(&session, key, found)?;
                 let owner = selection.owner.clone();
                 if names.iter().all(|name| *name == owner) {
                     return Ok(build_sharing_output(
@@ -207,8 +208,8 @@ impl KeyCommand {
                         &names,
                     ));
                 }
-                session
-                    .share(found, &*names)
+                selection
+                    .change(&session, KeyChange::Share(names.clone()))
                     .map_err(|error| explain_key_change_error(&session, found, error, key))?;
                 Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} may be used by {}.", names.join(", ")),
@@ -219,11 +220,10 @@ impl KeyCommand {
             KeyCommand::Unshare(sharing) => {
                 let (key, names) = (&sharing.key, sharing.names());
                 let found = find_private_or_secret(&session, key)?;
-                let selection = sharing.only.select(&session, found)?;
-                session
-                    .unshare(found, &*names)
+                let selection = sharing.only.select(&session, key, found)?;
+                selection
+                    .change(&session, KeyChange::Unshare(names.clone()))
                     .map_err(|error| explain_key_change_error(&session, found, error, key))?;
-                selection.check_not_rotated(&session)?;
                 refuse_unsharing_owner(&selection.owner, &names)?;
                 Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} can no longer be used by {}.", names.join(", ")),
@@ -233,9 +233,9 @@ impl KeyCommand {
             }
             KeyCommand::Transfer { key, to, only } => {
                 let found = find_key_to_give_up(&session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
-                let selection = only.select(&session, found)?;
-                session
-                    .transfer(found, to)
+                let selection = only.select(&session, key, found)?;
+                selection
+                    .change(&session, KeyChange::Transfer(to.clone()))
                     .map_err(|error| explain_key_change_error(&session, found, error, key))?;
                 Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} now belongs to {to}."),

@@ -21,6 +21,7 @@ pub mod ber;
 pub mod config;
 pub mod flows;
 mod id;
+pub mod key_change;
 pub mod key_rule;
 pub mod key_state;
 pub mod key_store;

@@ -1,6 +1,7 @@
 //! The encoding of the model's types in the administration protocol. The quoted names are the wire format and never change.
 
 use crate::backup::{BackupOrigin, BackupSource};
+use crate::key_change::KeyChange;
 use crate::mechanism::params::Iv;
 use crate::mechanism::{Mechanism, Params, all};
 use crate::object::Value;
@@ -74,6 +75,13 @@ variants! {
         "digest" = Digest {}
         "sign" = Sign {}
         "verify" = Verify {}
+    }
+    KeyChange {
+        "modify" = Modify { 0: changes as "changes" }
+        "share" = Share { 0: names as "names" }
+        "unshare" = Unshare { 0: names as "names" }
+        "transfer" = Transfer { 0: recipient as "to" }
+        "destroy" = Destroy { 0: objects as "objects" }
     }
     RotationMode {
         "routine" = Routine { is_public_key_in_use: is_in_use as "is_public_key_in_use" }

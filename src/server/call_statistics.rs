@@ -72,7 +72,7 @@ impl CallKind {
             (
                 "modify" | "create" | "destroy" | "generate_key" | "generate_key_pair" | "unwrap_key"
                 | "share" | "unshare" | "transfer" | "trust" | "rotate_key" | "rotate" | "rotate_routinely"
-                | "prepare_rotation" | "finish_rotation",
+                | "prepare_rotation" | "finish_rotation" | "change_key",
                 _,
             ) => CallKind::Write,
             _ => CallKind::Other,

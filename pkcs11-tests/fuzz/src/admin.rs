@@ -14,6 +14,7 @@ use std::io::{Read, Write};
 use strongroom_base::codec::{DecodeLimits, Field, Fields, Reader, Writer};
 use strongroom_client::admin::Session;
 use strongroom_crypto::{Hash, Secret};
+use strongroom_model::key_change::KeyChange;
 use strongroom_model::mechanism::{self, Mechanism, Params};
 use strongroom_model::object::closed::Dealing;
 use strongroom_model::object::{Template, Value, text};
@@ -315,4 +316,5 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     |session| _ = (session.approvers(), session.second_factor("bob"), session.unconfirmed_members()),
     |session| _ = session.set_key_approvers(key("closed"), 3_usize, key_approvers().keys()),
     |session| _ = session.rotate_key(key("ec"), RotationMode::Routine { is_public_key_in_use: Some(true) }),
+    |session| _ = session.change_key(key("ec"), [text(CKA_LABEL, "ec")], KeyChange::Destroy(vec![key("ec")])),
 ];

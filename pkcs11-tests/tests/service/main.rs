@@ -20,6 +20,7 @@ mod health;
 mod isolation;
 mod metrics;
 mod openings;
+mod overlapping_rotations;
 mod prefetch;
 mod programs;
 mod protocol_versions;

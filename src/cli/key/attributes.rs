@@ -2,6 +2,7 @@
 
 pub(crate) use strongroom_model::object::AttributeEntry;
 
+use super::refusal::build_rotated_key_error;
 use super::versions::{OtherHalves, VersionScope, name_other_versions};
 use crate::context::{Context, LoggedIn, Run};
 use crate::mechanism::parse_key_type_name;
@@ -14,6 +15,7 @@ use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_crypto::{Curve, der};
 use strongroom_model::Id;
+use strongroom_model::key_change::KeyChange;
 use strongroom_model::mechanism::all;
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
@@ -259,8 +261,13 @@ impl Run for SetAttribute {
         }
         let for_all =
             is_restriction(wanted.0) || matches!(wanted.0, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
-        let selection = for_all.then(|| self.only.select(&session, key)).transpose()?;
-        session.modify(key, vec![wanted.clone()]).map_err(|error| match error {
+        let selection = for_all.then(|| self.only.select(&session, &self.key, key)).transpose()?;
+        let changed = match &selection {
+            Some(selection) => selection.change(&session, KeyChange::Modify(vec![wanted.clone()])),
+            None => session.modify(key, vec![wanted.clone()]),
+        };
+        changed.map_err(|error| match error {
+Error::KeyChanged => build_rotated_key_error(&self.key),
             Error::ActionProhibited => {
                 failure!("{} may not be changed by {}.", self.key, user.name)
                     .hint("run `strongroom key info` to see the key's owner, and whether the key is modifiable.")
@@ -275,9 +282,6 @@ impl Run for SetAttribute {
             ),
             other => other.into(),
         })?;
-        if let Some(selection) = selection.as_ref().filter(|_| wanted.0 != CKA_STRONGROOM_OWNER) {
-            selection.check_not_rotated(&session)?;
-        }
         let (name, value) = (&self.name, &self.value);
         name_unchanged_parts(&session, key, &wanted, for_all);
         if wanted.0 == CKA_LABEL {

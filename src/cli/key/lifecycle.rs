@@ -12,9 +12,10 @@ use serde::Serialize;
 use serde_json::json;
 use strongroom_base::error::{Error, printable};
 use strongroom_base::hint::{Hint, hint};
-use strongroom_base::notices::{queue_notice, queue_reason, take_reasons};
+use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_model::Id;
+use strongroom_model::key_change::KeyChange;
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED,
     CKA_STRONGROOM_VERSION,
@@ -129,7 +130,13 @@ impl LifecycleCommand {
                     Some(class) => find_key_to_give_up(session, key, &[*class])?,
                     None => find_key_to_give_up(session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?,
                 };
-                delete_key(session, key, &only.select(session, found)?, *with_public, *yes || is_requesting)
+                delete_key(
+                    session,
+                    key,
+                    &only.select(session, key, found)?,
+                    *with_public,
+                    *yes || is_requesting,
+                )
             }
         }
     }
@@ -202,31 +209,11 @@ fn build_version_rows(session: &Session, key: Handle) -> Result<Vec<VersionRow>,
     Ok(rows)
 }
 
-/// Makes a change that takes a key out of use. A host that has just lost etcd cannot pass it on, and clients are about to
-/// leave that host, so a remote session repeats a pending change at another one.
-fn repeat_if_pending(session: &Session, change: impl Fn() -> Result<(), Error>) -> Result<(), Error> {
-    let has_moved = || session.connection().is_some_and(|host| host.restart_task_elsewhere() == Ok(true));
-    match change() {
-        Err(Error::Pending) if has_moved() => {
-            change().map_err(|_| Error::Pending)?;
-            // The first host's reason no longer applies.
-            let outdated = |message: &String| message.starts_with(Error::Pending.name());
-            take_reasons().into_iter().filter(|message| !outdated(message)).for_each(queue_reason);
-            Ok(())
-        }
-        changed => changed,
-    }
-}
-
 fn set_suspended(session: &Session, key: &str, suspended: bool, only: VersionScope) -> CommandResult {
     let found = find_private_or_secret(session, key)?;
-    let selected = only.select(session, found)?;
-    let change = vec![(CKA_STRONGROOM_SUSPENDED, Value::Bool(suspended))];
-    let modify = || session.modify(found, change.clone());
-    let changed = if suspended { repeat_if_pending(session, modify) } else { modify() };
-    if changed.is_ok() {
-        selected.check_not_rotated(session)?;
-    }
+    let selected = only.select(session, key, found)?;
+    let change = KeyChange::Modify(vec![(CKA_STRONGROOM_SUSPENDED, Value::Bool(suspended))]);
+    let changed = if suspended { selected.revoke(session, change) } else { selected.change(session, change) };
     let explain = |error| explain_key_change_error(session, found, error, key);
     let data = json!({ "key": key, "suspended": suspended });
     if !suspended {
@@ -269,23 +256,29 @@ fn set_validity(
     only: VersionScope,
 ) -> CommandResult {
     let found = find_private_or_secret(session, key)?;
-    let selected = only.select(session, found)?;
+    let selected = only.select(session, key, found)?;
     let public_keys = if with_public { public_keys_of(session, &selected.keys)? } else { Vec::new() };
     let changes: Vec<_> = dates.iter().map(|(kind, date)| (*kind, Value::Date(date.0))).collect();
-    for one in [found].iter().chain(&public_keys) {
-        session.modify(*one, changes.clone()).map_err(|error| match error {
-            _ if *one != found && error != Error::Pending => failure!("The dates of {key} were changed, but not those of a public key. ({})", error.name())
-                .hint("correct the cause, and repeat the command."),
-            Error::TemplateInconsistent => {
-                Failure::new("Nothing was changed: the start date is after the end date.")
-                    .hint("specify both --from and --until.")
+    selected.change(session, KeyChange::Modify(changes.clone())).map_err(|error| match error {
+        Error::TemplateInconsistent => {
+            Failure::new("Nothing was changed: the start date is after the end date.")
+                .hint("specify both --from and --until.")
+        }
+        Error::AttributeReadOnly => failure!("Nothing was changed: a newer version has replaced {key}.")
+            .because(
+                "The end date of a replaced version can only be moved earlier, unless the key has approvers.",
+            ),
+        other => explain_key_change_error(session, found, other, key),
+    })?;
+    for public_key in public_keys {
+        session.modify(public_key, changes.clone()).map_err(|error| match error {
+            Error::Pending => error.into(),
+            _ => {
+                failure!("The dates of {key} were changed, but not those of a public key. ({})", error.name())
+                    .hint("correct the cause, and repeat the command.")
             }
-            Error::AttributeReadOnly => failure!("Nothing was changed: a newer version has replaced {key}.")
-                .because("The end date of a replaced version can only be moved earlier, unless the key has approvers."),
-            other => explain_key_change_error(session, found, other, key),
         })?;
     }
-    selected.check_not_rotated(session)?;
     if !with_public {
         OtherHalves::find(session, &selected.keys, &selected.class, |_| true)
             .report(" --with-public includes public keys.");
@@ -348,8 +341,7 @@ fn delete_key(
         .iter()
         .map(|key| read_text_attribute(session, *key, CKA_UNIQUE_ID))
         .collect::<Result<Vec<_>, _>>()?;
-    selected.check_not_rotated(session)?;
-    let deleted = repeat_if_pending(session, || session.destroy(&*keys));
+    let deleted = selected.revoke(session, KeyChange::Destroy(keys.clone()));
     let confirmation = Confirmation::wait(&deleted, || session.unconfirmed_members())
         .map_err(|error| explain_key_change_error(session, selected.keys[0], error, key))?;
     queue_notice(format!("Deleted IDs, which `backup restore --only-key` takes: {}.", ids.join(", ")));

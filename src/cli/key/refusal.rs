@@ -15,6 +15,7 @@ pub(crate) fn build_key_change_error(error: Error, key: &str) -> Failure {
             .hint("run `strongroom key list` to see the key's owner."),
         Error::ArgumentsBad | Error::AttributeValueInvalid => Failure::new("Nothing was changed.")
             .hint("only crypto users (CU) can own or use keys; `strongroom user list` shows all users."),
+        Error::KeyChanged => build_rotated_key_error(key),
         other => other.into(),
     }
 }
@@ -45,4 +46,10 @@ pub(crate) fn explain_key_change_error(session: &Session, found: Handle, error: 
         }
         other => build_key_change_error(other, key),
     }
+}
+
+pub(super) fn build_rotated_key_error(key: &str) -> Failure {
+    failure!("{key} was rotated or renamed while this command ran.").hint(
+        "check the key's versions with `strongroom key list`, and repeat the command if it still applies.",
+    )
 }

@@ -3,17 +3,19 @@
 //! A command that names the active version applies to all versions. With `--only`, or if it names another version, it
 //! applies to that version alone. Whatever a command leaves of the key, it names.
 
+use super::refusal::build_rotated_key_error;
 use crate::output::{Failure, Output};
 use cryptoki_sys::{CKA_CLASS, CKA_LABEL, CKA_UNIQUE_ID, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
 use serde_json::json;
 use strongroom_base::error::{Error, printable, without_error_logging};
-use strongroom_base::notices::queue_notice;
+use strongroom_base::notices::{queue_notice, queue_reason, take_reasons};
 use strongroom_client::admin::Session;
-use strongroom_model::object::Value;
+use strongroom_model::key_change::{CHANGED_BY_ROTATION, KeyChange};
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
+use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Handle;
 use strongroom_operations::crypto::versions::version_label_or_id;
-use strongroom_operations::key::find::find_paired_key;
+use strongroom_operations::key::find::{find_namesakes, find_paired_key};
 use strongroom_operations::key::state::read_text_attribute;
 
 #[derive(Clone, Copy, clap::Args)]
@@ -27,6 +29,9 @@ pub(crate) struct VersionScope {
 pub(crate) struct SelectedVersions {
     pub(crate) keys: Vec<Handle>,
     named: Handle,
+    /// The attributes of the named version that a rotation changes.
+    expected: Template,
+    scope: VersionScope,
     pub(super) class: Value,
     pub(crate) owner: String,
     labels: Vec<String>,
@@ -49,15 +54,40 @@ fn next_text(values: &mut impl Iterator<Item = Result<Value, Error>>) -> Result<
 }
 
 impl VersionScope {
-    pub(crate) fn select(self, session: &Session, key: Handle) -> Result<SelectedVersions, Failure> {
-        if self.only {
-            or_if_unsupported(session.change_one_version(), ())?;
-        }
-        let overview = session.overview(key, vec![CKA_CLASS, CKA_LABEL, CKA_STRONGROOM_OWNER])?;
+    fn apply_to(self, session: &Session) -> Result<(), Error> {
+        if self.only { or_if_unsupported(session.change_one_version(), ()) } else { Ok(()) }
+    }
+
+    /// `key` is the object that was found under `name`.
+    pub(crate) fn select(
+        self,
+        session: &Session,
+        name: &str,
+        key: Handle,
+    ) -> Result<SelectedVersions, Failure> {
+        self.apply_to(session)?;
+        let overview = session.overview(
+            key,
+            [[CKA_CLASS, CKA_UNIQUE_ID, CKA_STRONGROOM_OWNER], CHANGED_BY_ROTATION].concat(),
+        )?;
         let keys = or_if_unsupported(overview.affected, vec![key])?;
         let mut values = overview.attributes.into_iter();
         let class = values.next().unwrap_or(Err(Error::GeneralError))?;
-        let (label, owner) = (next_text(&mut values)?, next_text(&mut values)?);
+        let (id, owner) = (next_text(&mut values)?, next_text(&mut values)?);
+        let label = next_text(&mut values.clone())?;
+        let expected = CHANGED_BY_ROTATION
+            .into_iter()
+            .zip(values)
+            .filter_map(|(kind, value)| Some((kind, value.ok()?)))
+            .collect();
+        // The name may have passed to another version since the search.
+        if name != label
+            && name != id
+            && let Value::Ulong(class) = class
+            && !find_namesakes(session, name, &[class])?.objects.contains(&key)
+        {
+            return Err(build_rotated_key_error(name));
+        }
         let (mut labels, mut unselected) = (vec![label], Vec::new());
         for version in overview.versions {
             if version != key {
@@ -67,18 +97,33 @@ impl VersionScope {
                 }
             }
         }
-        Ok(SelectedVersions { keys, named: key, class, owner, labels, unselected })
+        Ok(SelectedVersions { keys, named: key, expected, scope: self, class, owner, labels, unselected })
     }
 }
 
 impl SelectedVersions {
-    /// Fails if a rotation has renamed the version that the user named. A change to it then reaches other versions than
-    /// those selected.
-    pub(crate) fn check_not_rotated(&self, session: &Session) -> Result<(), Failure> {
-        match read_text_attribute(session, self.named, CKA_LABEL) {
-            Ok(label) if label != self.labels[0] => Err(Failure::new("The key was rotated or renamed while this command ran, so its result is not the intended one.")
-                .hint("check `strongroom key versions KEY`, and repeat the command.")),
-            _ => Ok(()),
+    /// Fails if the key was rotated since the selection, because the change would reach other versions.
+    pub(crate) fn change(&self, session: &Session, change: KeyChange) -> Result<(), Error> {
+        session.change_key(self.named, self.expected.clone(), change)
+    }
+
+    /// Makes a change that takes a key out of use. A host that has just lost etcd cannot pass it on, and clients are about to
+    /// leave that host, so a remote session repeats a pending change at another one.
+    pub(crate) fn revoke(&self, session: &Session, change: KeyChange) -> Result<(), Error> {
+        let has_moved = || session.connection().is_some_and(|host| host.restart_task_elsewhere() == Ok(true));
+        match self.change(session, change.clone()) {
+            Err(Error::Pending) if has_moved() => {
+                // The scope stayed with the first host's session.
+                self.scope
+                    .apply_to(session)
+                    .and_then(|()| self.change(session, change))
+                    .map_err(|_| Error::Pending)?;
+                // The first host's reason no longer applies.
+                let outdated = |message: &String| message.starts_with(Error::Pending.name());
+                take_reasons().into_iter().filter(|message| !outdated(message)).for_each(queue_reason);
+                Ok(())
+            }
+            changed => changed,
         }
     }
 

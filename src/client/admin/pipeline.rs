@@ -107,13 +107,13 @@ impl Connection {
 
     pub(super) fn pipeline_overview(&self, key: Handle, kinds: Vec<AttributeType>) -> Result<KeyOverview> {
         let group = [
-            CallRequest::affected_versions(key),
             CallRequest::attributes(key, kinds),
+            CallRequest::affected_versions(key),
             CallRequest::versions(key),
         ];
-        let mut results = self.pipeline([group].into_iter(), |[affected, attributes, versions]| {
-            let (affected, attributes, versions) =
-                (self.receive(affected), self.receive(attributes), self.receive(versions));
+        let mut results = self.pipeline([group].into_iter(), |[attributes, affected, versions]| {
+            let (attributes, affected, versions) =
+                (self.receive(attributes), self.receive(affected), self.receive(versions));
             Ok(KeyOverview { affected, attributes: attributes?, versions: versions? })
         });
         results.remove(0)

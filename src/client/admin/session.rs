@@ -113,13 +113,14 @@ impl Session {
         }
     }
 
-    /// Reads a key's versions and some of its attributes in one round trip.
+    /// Reads some attributes of a key and then its versions, in one round trip. In this order, a change that expects the
+    /// attributes fails if a rotation has outdated the versions.
     pub fn overview(&self, key: Handle, kinds: Vec<AttributeType>) -> Result<KeyOverview> {
         match self.connection() {
             Some(connection) => connection.pipeline_overview(key, kinds),
             None => Ok(KeyOverview {
-                affected: self.affected_versions(key),
                 attributes: self.attributes(key, kinds)?,
+                affected: self.affected_versions(key),
                 versions: self.versions(key)?,
             }),
         }

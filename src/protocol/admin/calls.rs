@@ -12,6 +12,7 @@ use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Writer};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::approval::{Approver, ApproverKey};
+use strongroom_model::key_change::KeyChange;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::{AttributeType, Template};
 use strongroom_model::rotation::{RotationMode, RotationOutcome};
@@ -81,6 +82,32 @@ pub trait Transport {
 
 /// Offers the [`Calls`] with arguments that need no explicit conversion.
 pub struct TypedCalls<T: ?Sized = dyn Calls + Send>(pub T);
+
+/// Implements [`Calls::change_key`] for an older service. A rotation just before the change is only reported, and goes
+/// unnoticed if the caller gives up the key.
+fn change_between_comparisons(
+    token: &impl Calls,
+    key: Handle,
+    expected: Template,
+    change: KeyChange,
+) -> Result<()> {
+    let (kinds, values): (Vec<_>, Vec<_>) =
+        expected.into_iter().map(|(kind, value)| (kind, Ok(value))).unzip();
+    if token.attributes(key, kinds.clone())? != values {
+        return Err(Error::KeyChanged);
+    }
+    match change {
+        KeyChange::Modify(changes) => token.modify(key, changes)?,
+        KeyChange::Share(names) => token.share(key, names)?,
+        KeyChange::Unshare(names) => token.unshare(key, names)?,
+        KeyChange::Transfer(recipient) => return token.transfer(key, recipient),
+        KeyChange::Destroy(objects) => return token.destroy(objects),
+    }
+    match token.attributes(key, kinds) {
+        Ok(now) if now != values => Err(Error::KeyChanged),
+        _ => Ok(()),
+    }
+}
 
 /// Builds the request of one row.
 macro_rules! request {
@@ -253,6 +280,9 @@ calls! {
 
     /// Makes another user the owner of a key.
     Changes fn transfer as "transfer"(key as "key": Handle, to as "to": String) -> ();
+
+    /// Makes a change if the key has the `expected` attributes, in one transaction. Otherwise fails with `KeyChanged`.
+    Changes fn change_key as "change_key"(key as "key": Handle, expected as "expected": Template, change as "change": KeyChange) -> (), else change_between_comparisons;
 
     /// The token's approvers, by whose names the command shows and chooses those of a closed key.
     Reads fn approvers as "approvers"() -> Vec<Approver>;

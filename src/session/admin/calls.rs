@@ -7,6 +7,7 @@ use crate::{KeyToWrap, NewKeyRequest};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::approval::{Approver, ApproverKey};
+use strongroom_model::key_change::KeyChange;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::{AttributeType, Template};
 use strongroom_model::rotation::{RotationMode, RotationOutcome};
@@ -184,6 +185,10 @@ impl Calls for LocalSession {
 
     fn transfer(&self, key: Handle, to: String) -> Result<()> {
         self.run_with_access(|token, access| token.transfer(access, key, &to))
+    }
+
+    fn change_key(&self, key: Handle, expected: Template, change: KeyChange) -> Result<()> {
+        self.run_with_access(|token, access| token.change_key(access, key, &expected, change))
     }
 
     fn approvers(&self) -> Result<Vec<Approver>> {

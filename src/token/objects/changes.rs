@@ -7,7 +7,7 @@
 
 use super::rotation::{self, rewrite_object};
 use super::sharing::{self, SharingChange, find_recipient};
-use super::{format_attribute_names, restrictions};
+use super::{destroy_objects, format_attribute_names, restrictions};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::policy::{self, Operation, attacks};
@@ -19,6 +19,7 @@ use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_model::key_change::{KeyChange, check_expected_attributes};
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SUSPENDED, check_values,
@@ -255,14 +256,50 @@ impl Token {
     /// Implements `C_SetAttributeValue`. Changes to the owner, the sharing and the other attributes are applied
     /// atomically.
     pub fn modify(&self, access: Access<'_>, handle: Handle, changes: Template) -> Result<()> {
-        let (mut sharing_changes, changes) = sharing::split_sharing_attributes(changes);
-        check_values(&mut sharing_changes)?;
-        let (_, key) = self.resolve_handle(access, handle)?;
-        sharing_changes.iter().try_for_each(|(kind, _)| rules::read(key.object(), *kind).map(drop))?;
-        if access.login.is_none() && !sharing_changes.is_empty() {
-            return Err(Error::UserNotLoggedIn);
+        self.change_key(access, handle, &Template::new(), KeyChange::Modify(changes))
+    }
+
+    /// Makes a change if the object has the `expected` attributes. The write succeeds only on the revision that was compared.
+    pub fn change_key(
+        &self,
+        access: Access<'_>,
+        handle: Handle,
+        expected: &Template,
+        change: KeyChange,
+    ) -> Result<()> {
+        let change_sharing = |names: &[String], to_change| {
+            let changes = sharing::resolve_sharing_changes(self, access, handle, names, to_change)?;
+            self.change_object(access, handle, expected, &changes, Template::new())
+        };
+        match change {
+            KeyChange::Modify(changes) => {
+                let (mut sharing_changes, changes) = sharing::split_sharing_attributes(changes);
+                check_values(&mut sharing_changes)?;
+                let (_, key) = self.resolve_handle(access, handle)?;
+                sharing_changes
+                    .iter()
+                    .try_for_each(|(kind, _)| rules::read(key.object(), *kind).map(drop))?;
+                if access.login.is_none() && !sharing_changes.is_empty() {
+                    return Err(Error::UserNotLoggedIn);
+                }
+                self.change_object(
+                    access,
+                    handle,
+                    expected,
+                    &self.parse_sharing_changes(&sharing_changes)?,
+                    changes,
+                )
+            }
+            KeyChange::Share(names) => change_sharing(&names, SharingChange::Share),
+            KeyChange::Unshare(names) => change_sharing(&names, SharingChange::Unshare),
+            KeyChange::Transfer(name) => change_sharing(&[name], SharingChange::TransferTo),
+            KeyChange::Destroy(objects) if objects.contains(&handle) => {
+                destroy_objects(self, access, &objects, Some((handle, expected)))
+            }
+            KeyChange::Destroy(_) => {
+                Err(Error::ArgumentsBad.because("the key is not among the objects to destroy"))
+            }
         }
-        self.change_object(access, handle, &self.parse_sharing_changes(&sharing_changes)?, changes)
     }
 
     /// Makes this session's later changes apply only to the key version whose handle is passed, instead of to all
@@ -271,10 +308,11 @@ impl Token {
         self.index.write().set_single_version(session);
     }
 
-    pub(crate) fn change_object(
+    fn change_object(
         &self,
         access: Access<'_>,
         handle: Handle,
+        expected: &Template,
         sharing_changes: &[SharingChange],
         changes: Template,
     ) -> Result<()> {
@@ -283,6 +321,7 @@ impl Token {
         let mut applies_to_all = None;
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let (found, key) = self.resolve_handle(access, handle)?;
+            check_expected_attributes(key.object(), expected)?;
             let (object, audit_entries) =
                 self.authorize_and_build_change(access, found.as_ref(), &key, &request)?;
             let Some(found) = found else {

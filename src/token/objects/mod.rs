@@ -39,6 +39,7 @@ use result_size::ResultSize;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::acts;
+use strongroom_model::key_change::check_expected_attributes;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
     self, AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RECIPE_UNMET,
@@ -65,6 +66,37 @@ fn build_indestructible_error(key: &Key) -> Error {
         "CKA_DESTROYABLE of the key is false, which cannot be undone; an officer can still run `strongroom \
          emergency destroy-key {key_id}` (on a host)"
     ))
+}
+
+/// Destroys objects atomically. `expected` names one of them, and the attributes that it must have.
+fn destroy_objects(
+    token: &Token,
+    access: Access<'_>,
+    handles: &[Handle],
+    expected: Option<(Handle, &Template)>,
+) -> Result<()> {
+    for _ in 0..MAX_WRITE_ATTEMPTS {
+        let mut records = Vec::new();
+        for handle in handles {
+            let (found, key) = token.resolve_handle(access, *handle)?;
+            if let Some((_, attributes)) = expected.filter(|(named, _)| named == handle) {
+                check_expected_attributes(key.object(), attributes)?;
+            }
+            if !key.object().flag(CKA_DESTROYABLE) {
+                return Err(build_indestructible_error(&key));
+            }
+            policy::check_object_permission(access, Operation::Destroy, &key, found.as_ref())?;
+            records.extend(found);
+        }
+        let destroyed = if records.is_empty() { Ok(()) } else { token.destroy_records(access, &records) };
+        if destroyed != Err(Error::FunctionFailed) {
+            destroyed?;
+            let mut index = token.lock_handles_for_change();
+            handles.iter().for_each(|handle| index.remove(*handle));
+            return Ok(());
+        }
+    }
+    Err(Error::FunctionFailed)
 }
 
 impl Token {
@@ -251,25 +283,7 @@ impl Token {
 
     /// Destroys several objects atomically.
     pub fn destroy_all(&self, access: Access<'_>, handles: &[Handle]) -> Result<()> {
-        for _ in 0..MAX_WRITE_ATTEMPTS {
-            let mut records = Vec::new();
-            for handle in handles {
-                let (found, key) = self.resolve_handle(access, *handle)?;
-                if !key.object().flag(CKA_DESTROYABLE) {
-                    return Err(build_indestructible_error(&key));
-                }
-                policy::check_object_permission(access, Operation::Destroy, &key, found.as_ref())?;
-                records.extend(found);
-            }
-            let destroyed = if records.is_empty() { Ok(()) } else { self.destroy_records(access, &records) };
-            if destroyed != Err(Error::FunctionFailed) {
-                destroyed?;
-                let mut index = self.lock_handles_for_change();
-                handles.iter().for_each(|handle| index.remove(*handle));
-                return Ok(());
-            }
-        }
-        Err(Error::FunctionFailed)
+        destroy_objects(self, access, handles, None)
     }
 
     /// Destroys these objects' records. Fails with `FunctionFailed` if another process changed one first, since

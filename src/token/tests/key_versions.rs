@@ -2,6 +2,7 @@
 //! versions.
 
 use super::*;
+use strongroom_model::key_change::KeyChange;
 use strongroom_model::object::Template;
 use strongroom_model::object::attribute::*;
 
@@ -216,4 +217,17 @@ fn rotation_cannot_finish_twice() {
     token.prepare_rotation(alice, old).unwrap();
     token.finish_rotation(alice, old).unwrap();
     assert_eq!(token.finish_rotation(alice, old).err(), Some(Error::ActionProhibited));
+}
+
+#[test]
+fn a_change_cannot_expect_a_value_or_name_another_key() {
+    let family = VersionedKey::new();
+    let (token, alice, key) = (&family.token, read_write_access(&family.alice), family.active_version());
+    let guess = single_attribute_template(CKA_VALUE, Value::Bytes(vec![0; 32]));
+    assert_eq!(
+        token.change_key(alice, key, &guess, KeyChange::Destroy(vec![key])),
+        Err(Error::AttributeTypeInvalid)
+    );
+    let other = KeyChange::Destroy(vec![family.versions[0]]);
+    assert_eq!(token.change_key(alice, key, &Template::new(), other), Err(Error::ArgumentsBad));
 }

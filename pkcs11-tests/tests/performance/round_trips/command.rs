@@ -33,7 +33,6 @@ fn commands_do_not_take_a_round_trip_for_each_row_or_attribute() {
     run("key versions key-7", 8);
 }
 
-/// One of these round trips checks that no rotation has overlapped the change.
 /// A client of a cluster takes one more, to ask for members that are too old to enforce the restriction.
 #[test]
 fn restricting_a_standalone_key_does_not_ask_for_outdated_members() {
@@ -42,9 +41,9 @@ fn restricting_a_standalone_key_does_not_ask_for_outdated_members() {
         run_for_json(&token.host.config, &Vec::from_iter(line.split(' ')));
     }
     for (line, ceiling) in [
-        ("key set-validity site --until 2999-01-01", 13),
-        ("key unshare site bob", 11),
-        ("key suspend site", 12),
+        ("key set-validity site --until 2999-01-01", 12),
+        ("key unshare site bob", 10),
+        ("key suspend site", 11),
     ] {
         run_within(&token, line, token.strongroom(&Vec::from_iter(line.split(' '))), ceiling);
     }
