@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_client::transport::tls::peer_key;
 use strongroom_model::Id;
+use strongroom_protocol::directory::MemberAddress;
 use strongroom_server::host_connections::HostProtocol;
 use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, timeout};
@@ -28,8 +29,10 @@ const REMOVAL_NOTICE_PERIOD: Duration = Duration::from_secs(60);
 pub(super) async fn keep_in_contact(relay: Arc<Relay>, link: Arc<PeerLink>) {
     let (mut backoff, mut resolved) = (MIN_BACKOFF, Vec::new());
     while relay.roster().identity.is_some() && !is_finished(&link) {
-        let error = match dial(&relay, &link, &mut resolved).await {
-            Ok(stream) => exchange_updates(&relay, &link, stream).await.err(),
+        // A newer address can arrive during the handshake.
+        let address = link.state.lock().address.clone();
+        let error = match dial(&relay, link.member.id, address.as_ref(), &mut resolved).await {
+            Ok(stream) => exchange_updates(&relay, &link, address, stream).await.err(),
             Err(error) => Some(error),
         };
         let was_connected = mark_disconnected(&relay, &link, error);
@@ -46,16 +49,20 @@ fn is_finished(link: &PeerLink) -> bool {
 }
 
 /// Connects to the member's address. `resolved` keeps the result of the last name lookup, in case the next one fails.
-async fn dial(relay: &Relay, link: &PeerLink, resolved: &mut Vec<SocketAddr>) -> io::Result<ClientStream> {
-    let address = link.state.lock().address.as_ref().map(|signed| signed.address.clone());
-    let address =
+async fn dial(
+    relay: &Relay,
+    member: Id,
+    address: Option<&MemberAddress>,
+    resolved: &mut Vec<SocketAddr>,
+) -> io::Result<ClientStream> {
+    let signed =
         address.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "its address is not known yet"))?;
-    match tokio::net::lookup_host(&address).await {
+    match tokio::net::lookup_host(&signed.address).await {
         Ok(found) => *resolved = found.collect(),
         Err(error) if resolved.is_empty() => return Err(io::Error::other(error)),
         Err(_) => {}
     }
-    connect(relay, link.member.id, resolved).await
+    connect(relay, member, resolved).await
 }
 
 /// Opens a further connection to a member that answers this host's updates, for a tunnel or a drain. A quarantined host
@@ -80,11 +87,16 @@ async fn connect(relay: &Relay, member: Id, addresses: &[SocketAddr]) -> io::Res
     tls::connect(addresses, &roster.server_name(member), HostProtocol::Peer, Some(identity)).await
 }
 
-/// Exchanges updates until the connection fails. Returns `Ok` if the member has moved to another address.
+/// Exchanges updates until the connection fails. Returns `Ok` if the member has moved from the dialled `address`.
 ///
 /// Another host may answer at the address, such as the member's successor. It can then introduce itself.
-async fn exchange_updates(relay: &Arc<Relay>, link: &PeerLink, mut stream: ClientStream) -> io::Result<()> {
-    let (socket_address, address) = (stream.get_ref().0.peer_addr()?, link.state.lock().address.clone());
+async fn exchange_updates(
+    relay: &Arc<Relay>,
+    link: &PeerLink,
+    address: Option<MemberAddress>,
+    mut stream: ClientStream,
+) -> io::Result<()> {
+    let socket_address = stream.get_ref().0.peer_addr()?;
     let mut conversation = begin_conversation(relay, &stream)?;
     let (mut own_report, mut untrusted_rounds) = (relay.own_report.clone(), 0);
     while link.state.lock().address == address {
