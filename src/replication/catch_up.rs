@@ -6,7 +6,7 @@
 //! an unrelated etcd, and mistake that for a majority.
 
 use super::error::ReplicationError;
-use super::etcd_client::{EtcdClient, KeyChange};
+use super::etcd_client::{EtcdChange, EtcdClient};
 use super::etcd_messages::{KeyValue, ResponseHeader};
 use super::pages::{PAGE_SIZE, Paginator};
 use super::replica::Replica;
@@ -163,7 +163,8 @@ impl Replica<'_> {
     pub(crate) fn apply_page(&mut self, page: Vec<KeyValue>, seen: &mut HashSet<Id>) -> Result<()> {
         seen.extend(page.iter().filter_map(|kv| self.member.etcd_keys.parse_record_id(&kv.key)));
         let page = page.into_iter();
-        let page = page.map(|kv| KeyChange { key: kv.key, value: Some(kv.value), revision: kv.mod_revision });
+        let page =
+            page.map(|kv| EtcdChange { key: kv.key, value: Some(kv.value), revision: kv.mod_revision });
         self.apply_changes(page.collect())
     }
 

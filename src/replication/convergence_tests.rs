@@ -9,7 +9,7 @@
 //!
 //! Each run (a history) has a number, which is its seed. The environment variable `HISTORIES` sets the number of runs.
 
-use super::etcd_client::KeyChange;
+use super::etcd_client::EtcdChange;
 use super::replica::Replica;
 use super::test_cluster::{
     HOST_COUNT, OFFICER_PASSWORD, TestCluster, USER_NAMES, access_for_login, build_aes_key, text,
@@ -115,7 +115,7 @@ impl<'a> Simulation<'a> {
         let seen = indices.iter().map(|at| {
             let (key, value) = self.messages[*at].clone();
             self.revision += 1;
-            KeyChange { key, value: Some(value), revision: self.revision }
+            EtcdChange { key, value: Some(value), revision: self.revision }
         });
         let seen = seen.collect();
         self.hosts[host].apply_changes(seen).unwrap();
@@ -447,7 +447,7 @@ fn replayed_record_does_not_readmit_removed_member() {
     // Simulate a replay attack: restore the removed host's old member record in etcd, validly signed by a remaining
     // member.
     let mut here = Replica::new(first, "here/").unwrap();
-    here.apply_changes(vec![KeyChange { key, value: Some(value), revision: 99 }]).unwrap();
+    here.apply_changes(vec![EtcdChange { key, value: Some(value), revision: 99 }]).unwrap();
     assert!(!here.member.signers.contains_key(&out), "he signs nothing");
     assert!(here.member.store.has_tombstone(out).unwrap());
 }
@@ -465,7 +465,7 @@ fn member_record_is_countersigned_unless_another_current_member_signed_it() {
         |here: &Replica<'_>| here.member.store.is_awaiting_replication(second.member.signer.id).unwrap();
     let take = |here: &mut Replica<'_>, by: &Replica<'_>, revision| {
         let (key, value) = by.encode_record(&row).unwrap();
-        here.apply_changes(vec![KeyChange { key, value: Some(value), revision }]).unwrap();
+        here.apply_changes(vec![EtcdChange { key, value: Some(value), revision }]).unwrap();
     };
     take(&mut here, &second, 90);
     assert!(waits(&here), "by itself");
@@ -486,7 +486,7 @@ fn value_in_newer_format_is_skipped_and_reread_by_next_process() {
     let (key, _) = writer.encode_record(&row).unwrap();
     let value =
         wire::encrypt_and_sign(&writer.member.store, &writer.member.signer, &key, &[9, 1, 2, 3]).unwrap();
-    reader.apply_changes(vec![KeyChange { key, value: Some(value), revision: 99 }]).unwrap();
+    reader.apply_changes(vec![EtcdChange { key, value: Some(value), revision: 99 }]).unwrap();
     assert!(reader.report.condition.last_error.contains("in a format that this version does not support"));
     assert_eq!(
         reader.member.store.full_record(writer.member.signer.id).unwrap().unwrap(),

@@ -57,7 +57,7 @@ pub struct EtcdClient {
 }
 
 /// A change to a key in etcd. `value` is `None` if the key was deleted.
-pub struct KeyChange {
+pub struct EtcdChange {
     pub key: Vec<u8>,
     pub value: Option<Vec<u8>>,
     pub revision: i64,
@@ -75,7 +75,7 @@ pub struct ConditionalPut {
 pub struct EtcdWatch {
     responses: Streaming<WatchResponse>,
     /// The changes received so far for an etcd revision that was split across several watch messages.
-    partial_revision: Vec<KeyChange>,
+    partial_revision: Vec<EtcdChange>,
 }
 
 fn read_credential_file(path: &Path) -> Result<Vec<u8>> {
@@ -435,13 +435,13 @@ impl EtcdClient {
 impl EtcdWatch {
     /// Waits for changes, and returns all that have arrived, in order. The changes of one revision are never split across
     /// calls. etcd sends a message for each transaction, so a busy caller that took one at a time would fall behind.
-    pub async fn next(&mut self) -> Result<Vec<KeyChange>> {
+    pub async fn next(&mut self) -> Result<Vec<EtcdChange>> {
         let changes = self.next_message().await?;
         self.take_arrived(changes).await
     }
 
     /// Appends the changes that have already arrived to `changes`, without waiting.
-    pub(crate) async fn take_arrived(&mut self, mut changes: Vec<KeyChange>) -> Result<Vec<KeyChange>> {
+    pub(crate) async fn take_arrived(&mut self, mut changes: Vec<EtcdChange>) -> Result<Vec<EtcdChange>> {
         while changes.len() < MAX_WATCH_BATCH_CHANGES {
             let mut more = std::pin::pin!(self.next_message());
             match std::future::poll_fn(|context| Poll::Ready(more.as_mut().poll(context))).await {
@@ -452,7 +452,7 @@ impl EtcdWatch {
         Ok(changes)
     }
 
-    async fn next_message(&mut self) -> Result<Vec<KeyChange>> {
+    async fn next_message(&mut self) -> Result<Vec<EtcdChange>> {
         let message = self.responses.message().await.map_err(|status| to_etcd_error(&status))?;
         let message = message.ok_or_else(|| EtcdError::Unavailable("the watch stream ended".into()))?;
         if message.compact_revision > 0 {
@@ -466,7 +466,7 @@ impl EtcdWatch {
         }
         let changes = message.events.into_iter().filter_map(|event| {
             let KeyValue { key, mod_revision, value, .. } = event.kv?;
-            Some(KeyChange {
+            Some(EtcdChange {
                 key,
                 value: (event.kind != EVENT_DELETE).then_some(value),
                 revision: mod_revision,
@@ -481,7 +481,7 @@ impl EtcdWatch {
 }
 
 /// Splits ordered changes into those before the last revision, and those of the last revision.
-fn split_last_revision(mut changes: Vec<KeyChange>) -> (Vec<KeyChange>, Vec<KeyChange>) {
+fn split_last_revision(mut changes: Vec<EtcdChange>) -> (Vec<EtcdChange>, Vec<EtcdChange>) {
     let last = changes.last().map_or(0, |one| one.revision);
     let partial_revision = changes.split_off(changes.partition_point(|one| one.revision < last));
     (changes, partial_revision)
@@ -547,11 +547,11 @@ mod tests {
 
     #[test]
     fn fragmented_revision_is_held_back_until_complete() {
-        let changes = |revisions: &[i64]| -> Vec<KeyChange> {
-            let one = |revision: &i64| KeyChange { key: vec![], value: None, revision: *revision };
+        let changes = |revisions: &[i64]| -> Vec<EtcdChange> {
+            let one = |revision: &i64| EtcdChange { key: vec![], value: None, revision: *revision };
             revisions.iter().map(one).collect()
         };
-        let revisions = |changes: Vec<KeyChange>| changes.iter().map(|one| one.revision).collect::<Vec<_>>();
+        let revisions = |changes: Vec<EtcdChange>| changes.iter().map(|one| one.revision).collect::<Vec<_>>();
         for (all, whole, partial_revision) in
             [(&[][..], &[][..], &[][..]), (&[3, 3], &[], &[3, 3]), (&[1, 2, 2, 4, 4], &[1, 2, 2], &[4, 4])]
         {

@@ -4,7 +4,7 @@
 //! cluster member would, except for raw etcd values and join requests.
 #![allow(clippy::unwrap_used)]
 
-use crate::etcd_client::KeyChange;
+use crate::etcd_client::EtcdChange;
 use crate::etcd_messages::KeyValue;
 use crate::host_status::HostStatus;
 use crate::membership::Membership;
@@ -51,7 +51,7 @@ pub fn run(token: &Token, input: &[u8]) -> bool {
     let Some((key, value)) = pair else { return false };
     let (digest, is_valid) =
         (member.store.digest_summary().unwrap(), member.unpack_record(&key, &value).is_ok());
-    let applied = replica.apply_changes(vec![KeyChange { key, value: Some(value), revision: 1 }]);
+    let applied = replica.apply_changes(vec![EtcdChange { key, value: Some(value), revision: 1 }]);
     // Only a validly signed value may cause an error, because cluster members are trusted to write well-formed records.
     assert!(is_valid || applied.is_ok(), "a rejected value stopped replication");
     assert!(applied.is_err() || token.directory().is_ok(), "a value made the members unreadable");

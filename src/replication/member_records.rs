@@ -2,7 +2,7 @@
 //! between hosts that know each other as members. They have the format of etcd's values, and are verified and merged by
 //! the same code. They belong to no epoch, so a host can read them however long it was away.
 
-use super::etcd_client::KeyChange;
+use super::etcd_client::EtcdChange;
 use super::receive::queue_record_for_resend;
 use super::replica::Replica;
 use strongroom_base::error::{Error, Result};
@@ -71,7 +71,7 @@ impl Replica<'_> {
         if !is_expected(&row.map_err(|rejection| Error::SignatureInvalid.because(rejection))?.record.header) {
             return Err(Error::SignatureInvalid.because("the value holds another kind of record"));
         }
-        self.apply_changes(vec![KeyChange { key, value: Some(value.to_vec()), revision: 0 }])
+        self.apply_changes(vec![EtcdChange { key, value: Some(value.to_vec()), revision: 0 }])
     }
 
     /// Starts accepting the signatures of members whose records have not arrived through etcd.

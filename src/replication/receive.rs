@@ -8,7 +8,7 @@
 //! * It is skipped if it may become valid later. That covers an unknown signer, an unknown cluster key, and a newer
 //!   format. A later full resync reads it again.
 
-use super::etcd_client::KeyChange;
+use super::etcd_client::EtcdChange;
 use super::etcd_messages::KeyValue;
 use super::replica::Replica;
 use super::wire::{self, ValueRejection};
@@ -35,7 +35,7 @@ struct IncomingRecord {
 
 impl Replica<'_> {
     /// Applies changes from etcd. Each is validated separately; an invalid one is skipped and reported.
-    pub(crate) fn apply_changes(&mut self, mut changes: Vec<KeyChange>) -> Result<()> {
+    pub(crate) fn apply_changes(&mut self, mut changes: Vec<EtcdChange>) -> Result<()> {
         // etcd lists values by key, so one may precede its signer's member record. Retry those while that helps.
         let mut may_defer = true;
         while !changes.is_empty() {
@@ -47,11 +47,11 @@ impl Replica<'_> {
     }
 
     /// With `may_defer`, returns the changes whose signer is unknown instead of rejecting them.
-    fn apply_or_defer(&mut self, changes: Vec<KeyChange>, may_defer: bool) -> Result<Vec<KeyChange>> {
+    fn apply_or_defer(&mut self, changes: Vec<EtcdChange>, may_defer: bool) -> Result<Vec<EtcdChange>> {
         let newest = changes.iter().map(|one| one.revision).max();
         self.report.metrics.newest_revision =
             self.report.metrics.newest_revision.max(newest.unwrap_or_default());
-        let is_known = |id: Option<Id>, one: &KeyChange| {
+        let is_known = |id: Option<Id>, one: &EtcdChange| {
             id.and_then(|id| self.etcd.record_revisions.get(&id)).is_some_and(|known| *known >= one.revision)
         };
         let mut changes: Vec<_> =
@@ -60,7 +60,7 @@ impl Replica<'_> {
         let all: Vec<_> = changes.iter().map(|(_, one)| one).collect();
         let signed = wire::batch_verify(&self.member.store, &self.member.signers, &all);
         let (mut incoming, mut deferred) = (Vec::new(), Vec::new());
-        for ((id, KeyChange { key, value, revision }), signed) in changes.into_iter().zip(signed) {
+        for ((id, EtcdChange { key, value, revision }), signed) in changes.into_iter().zip(signed) {
             let Some(id) = id else {
                 // Report a value under an unrecognised etcd key, but not the deletion of such a key.
                 if value.is_some() {
@@ -86,7 +86,7 @@ impl Replica<'_> {
             );
             match record {
                 Err(ValueRejection::UnknownSigner(_)) if may_defer => {
-                    deferred.push(KeyChange { key, value: Some(value), revision });
+                    deferred.push(EtcdChange { key, value: Some(value), revision });
                     continue;
                 }
                 Err(ValueRejection::RemovedSigner(_)) => self.etcd.signed_by_removed.insert(id, revision),

@@ -1,6 +1,6 @@
 //! Tests that a host which has missed joins, removals and epochs accepts etcd's values in any order, without an alarm.
 
-use super::etcd_client::KeyChange;
+use super::etcd_client::EtcdChange;
 use super::replica::Replica;
 use super::test_cluster::{TestCluster, access_for_login};
 use strongroom_model::Id;
@@ -14,10 +14,10 @@ fn open_replica(token: &Token) -> Replica<'_> {
 }
 
 /// Returns a record as this host would now write it to etcd.
-fn encode(token: &Token, id: Id) -> KeyChange {
+fn encode(token: &Token, id: Id) -> EtcdChange {
     let host = open_replica(token);
     let (key, value) = host.encode_record(&host.member.store.full_record(id).unwrap().unwrap()).unwrap();
-    KeyChange { key, value: Some(value), revision: 1 }
+    EtcdChange { key, value: Some(value), revision: 1 }
 }
 
 /// Begins an epoch on the first host, and returns the id of its record.
@@ -48,7 +48,7 @@ fn epochs_may_arrive_in_any_order_and_altered_values_still_count() {
     assert_eq!(returning.report.metrics.refused, 0);
 
     *altered.value.as_mut().unwrap().last_mut().unwrap() ^= 1;
-    returning.apply_changes(vec![KeyChange { revision: 2, ..altered }]).unwrap();
+    returning.apply_changes(vec![EtcdChange { revision: 2, ..altered }]).unwrap();
     assert_eq!(returning.report.metrics.refused, 1);
 }
 
@@ -100,17 +100,17 @@ fn host_is_in_doubt_until_a_removed_hosts_missed_change_is_signed_again() {
     let hosts = TestCluster::new(ResetPolicy::Keeps);
     let (first, removed) = (&hosts.tokens[0], &hosts.tokens[1]);
     let officer = hosts.log_in_officer(0);
-    let missed = KeyChange { revision: 5, ..encode(removed, officer.user) };
+    let missed = EtcdChange { revision: 5, ..encode(removed, officer.user) };
     let member = removed.member_id().unwrap().unwrap();
     first.remove_member(access_for_login(&officer), member).unwrap();
     let mut returning = open_replica(&hosts.tokens[2]);
-    returning.apply_changes(vec![KeyChange { revision: 6, ..encode(first, member) }]).unwrap();
+    returning.apply_changes(vec![EtcdChange { revision: 6, ..encode(first, member) }]).unwrap();
     returning.apply_changes(vec![missed]).unwrap();
     for (last_read, is_in_doubt) in [(5, false), (4, true)] {
         returning.record_missed_changes(last_read).unwrap();
         assert_eq!(returning.find_doubt().is_some(), is_in_doubt, "{last_read}");
     }
     assert!(open_replica(&hosts.tokens[2]).find_doubt().is_some(), "after a restart");
-    returning.apply_changes(vec![KeyChange { revision: 7, ..encode(first, officer.user) }]).unwrap();
+    returning.apply_changes(vec![EtcdChange { revision: 7, ..encode(first, officer.user) }]).unwrap();
     assert_eq!(returning.find_doubt(), None);
 }

@@ -6,7 +6,7 @@ use super::confirmation::MIN_CONFIRMATION_INTERVAL;
 use super::directory::leave_cluster;
 use super::epochs::EpochStarter;
 use super::error::ReplicationError;
-use super::etcd_client::{EtcdClient, EtcdError, KeyChange};
+use super::etcd_client::{EtcdChange, EtcdClient, EtcdError};
 use super::etcd_space::EtcdSpace;
 use super::host_status::HostStatus;
 use super::name_lookup::LookupMode;
@@ -453,8 +453,9 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
     }
 
     /// Applies the changes to this token's records. The others, such as statuses, only show how far the watch has come.
-    fn apply_watched_changes(&mut self, mut changes: Vec<KeyChange>) -> Result<()> {
-        let newest = |changes: &[KeyChange]| changes.iter().map(|one| one.revision).max().unwrap_or_default();
+    fn apply_watched_changes(&mut self, mut changes: Vec<EtcdChange>) -> Result<()> {
+        let newest =
+            |changes: &[EtcdChange]| changes.iter().map(|one| one.revision).max().unwrap_or_default();
         let (watched, prefix) = (newest(&changes), self.host.member.etcd_keys.token_prefix());
         changes.retain(|one| one.key.starts_with(&prefix));
         if !changes.is_empty() {

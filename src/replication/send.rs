@@ -2,7 +2,7 @@
 //! one as sent and prepares the next.
 
 use super::error::ReplicationError;
-use super::etcd_client::{ConditionalPut, EtcdClient, EtcdError, KeyChange};
+use super::etcd_client::{ConditionalPut, EtcdChange, EtcdClient, EtcdError};
 use super::etcd_messages::KeyValue;
 use super::replica::Replica;
 use super::wire::{self, ValueRejection};
@@ -288,8 +288,11 @@ impl Replica<'_> {
             }
             Ok(_) => {
                 self.etcd.record_revisions.remove(&id);
-                let seen =
-                    KeyChange { key: key.to_vec(), value: Some(stored.value), revision: stored.mod_revision };
+                let seen = EtcdChange {
+                    key: key.to_vec(),
+                    value: Some(stored.value),
+                    revision: stored.mod_revision,
+                };
                 self.apply_changes(vec![seen])?;
                 Ok(true)
             }

@@ -1,7 +1,7 @@
 //! A test fixture: several hosts that share one token, without etcd. The test decides when and where each record
 //! arrives.
 
-use super::etcd_client::KeyChange;
+use super::etcd_client::EtcdChange;
 use super::replica::Replica;
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -103,7 +103,7 @@ impl TestCluster {
             }
             assert!(revision < 50, "they go on for ever");
             for here in &mut hosts {
-                let seen = messages.iter().map(|(key, value)| KeyChange {
+                let seen = messages.iter().map(|(key, value)| EtcdChange {
                     key: key.clone(),
                     value: Some(value.clone()),
                     revision,

@@ -13,7 +13,7 @@
 //! records belong to no epoch, so that every member can read them, whichever epoch secrets it has.
 #![deny(clippy::cast_possible_truncation)]
 
-use super::etcd_client::KeyChange;
+use super::etcd_client::EtcdChange;
 pub(crate) use super::rejection::ValueRejection;
 use std::collections::BTreeMap;
 use std::thread::Builder;
@@ -220,10 +220,10 @@ fn verify_batch_parallel(signed: &[Signed<'_>]) -> bool {
 pub(crate) fn batch_verify(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
-    changes: &[&KeyChange],
+    changes: &[&EtcdChange],
 ) -> Vec<Option<bool>> {
     let (token, present, mut statements) = (store.token_id(), store.ring().current_epoch(), Vec::new());
-    for (number, KeyChange { key, value, .. }) in changes.iter().enumerate() {
+    for (number, EtcdChange { key, value, .. }) in changes.iter().enumerate() {
         let Some((signer, signature, tail)) = value.as_ref().and_then(|value| split_value(value)) else {
             continue;
         };
@@ -536,14 +536,14 @@ mod tests {
             let message = build_signed_message(store.token_id(), &key, &sealed, false);
             signer.key.sign(&message, &mut signature).unwrap();
             let value = [&signer.id.0[..], &signature, &sealed].concat();
-            KeyChange { key, value: Some(value), revision: 1 }
+            EtcdChange { key, value: Some(value), revision: 1 }
         };
         let mut page =
             vec![seen(&one, 1), seen(&other, 2), seen(&unknown_signer, 3), seen(&one, 4), seen(&other, 5)];
-        page.push(KeyChange { key: vec![6], value: None, revision: 1 });
-        page.push(KeyChange { key: vec![7], value: Some(vec![1; 70]), revision: 1 });
+        page.push(EtcdChange { key: vec![6], value: None, revision: 1 });
+        page.push(EtcdChange { key: vec![7], value: Some(vec![1; 70]), revision: 1 });
         let verify_page =
-            |page: &[KeyChange]| batch_verify(&store, &signers, &page.iter().collect::<Vec<_>>());
+            |page: &[EtcdChange]| batch_verify(&store, &signers, &page.iter().collect::<Vec<_>>());
         let (yes, no) = (Some(false), None);
         assert_eq!(verify_page(&page), [yes, yes, no, yes, yes, no, no]);
         let few = page.split_off(3);

@@ -21,7 +21,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         KEY_COMMANDS,
         "create lifecycle open replicate transport wrap > import rotate > generate > describe > list > attributes \
-         > approvers refusal versions > method openings result > algorithm",
+         > approvers versions > method openings refusal result > algorithm",
     ),
 ];
 
