@@ -374,7 +374,7 @@ fn fail_halfway(original: &Path, line: &str, is_changed: impl Fn(&Path) -> bool)
     let disk = tempfile::tempdir().expect("temporary directory");
     mount(&["-t", "tmpfs", "-o", "size=16m,mode=700", "tmpfs"], disk.path());
     let (copy, spare) = (disk.path().join("token"), disk.path().join("spare"));
-    for free_bytes in (0..1 << 20).step_by(8 << 10) {
+    for free_bytes in (0..1 << 20).step_by(4 << 10) {
         Command::new("cp").arg("-a").arg(original).arg(&copy).expect_success();
         std::fs::write(&spare, vec![1u8; free_bytes]).expect("spare");
         fill_disk(disk.path());
