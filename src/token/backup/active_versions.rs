@@ -54,7 +54,13 @@ impl KeyRotationState {
         // A statement exempts only the versions that existed when it was made.
         let oldest = own.keys().min_by_key(|id| (!self.versions.contains_key(id), number(**id)));
         part.active = oldest.map(|id| {
-            self.restrictions.active_for(id.0).unwrap_or(ActiveVersion { number: number(*id), id: id.0 })
+            let named =
+                self.restrictions.active_for(id.0).unwrap_or(ActiveVersion { number: number(*id), id: id.0 });
+            // While the oldest version had another owner, the one that it names may have been replaced.
+            self.restrictions
+                .active_for(named.id)
+                .filter(|_| own.contains_key(&Id(named.id)))
+                .unwrap_or(named)
         });
         part
     }
@@ -376,8 +382,12 @@ impl RotationStateComparison<'_> {
                 .compromised_below_for(id.0)
                 .max(backup.restrictions.compromised_below_for(id.0));
             let number = self.version_number(*id).or(active.map(|active| active.number + 1));
-            !before.is_active(*id)
-                && !self.is_active_or_pending(before, *id)
+            // A restore can reunite versions of which each had its own owner, and so its own successor.
+            let was_replaced = before
+                .restrictions
+                .active_for(id.0)
+                .is_some_and(|one| one.id != id.0 && !self.is_newer(*id, Some(one)));
+            (was_replaced || !before.is_active(*id) && !self.is_active_or_pending(before, *id))
                 && number.is_some_and(|n| n < compromised_below)
         };
         let suspended: Vec<Id> = current.iter().copied().filter(is_compromised).collect();

@@ -90,6 +90,13 @@ impl Subject for DividedKey {
             vec![divide, BackUp, alice(Rotate), alice(Rotate), bob(RetireNow), Restore(Scope::Token)],
             vec![BackUp, By(ALICE, Transfer, Oldest), alice(RetireNow), Restore(Scope::Token)],
             vec![BackUp, divide, bob(Rotate), bob(Rotate), Restore(Scope::Token)],
+            vec![
+                alice(RetireNow),
+                BackUp,
+                By(ALICE, Transfer, Oldest),
+                alice(RetireNow),
+                Restore(Scope::Token),
+            ],
         ]
     }
 
