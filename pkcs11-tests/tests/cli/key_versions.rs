@@ -2,7 +2,7 @@
 //! crashes. A change by one process takes effect in all.
 
 use cryptoki_sys::*;
-use pkcs11_tests::cli::{self, RunCommand};
+use pkcs11_tests::cli::{self, CliFixture, RunCommand};
 use pkcs11_tests::keys::{Attribute, ED25519, P256, bytes, number, template, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::role::{self, Role};
@@ -350,4 +350,25 @@ fn killed_rotation_leaves_exactly_one_active_key() {
     }
     assert!(killed > 0, "no rotation was killed");
     assert!(command(&at.config, &["verify"]).run().status.success());
+}
+
+#[test]
+fn restoring_an_old_version_keeps_the_active_one_after_others_were_given_away_and_returned() {
+    let fixture = CliFixture::new();
+    fixture.run_shell(
+        "strongroom key create site --type AES-256; strongroom key rotate site --retire-now
+        strongroom key transfer site.v1 --only --to bob; strongroom key rotate site --retire-now
+        STRONGROOM_BACKUP_PASSPHRASE=a-long-passphrase strongroom backup create --out backup
+        strongroom key transfer site.v2 --only --to bob; strongroom key rotate site --retire-now
+        for key in site.v1 site.v2; do strongroom key transfer $key --only --to user --user bob; done",
+    );
+    let read = |field: &str| {
+        let versions = fixture.json(&["key", "versions", "site"]);
+        [2, 3].map(|index| versions["versions"][index][field].as_str().expect("a version").to_owned())
+    };
+    let [third, _] = read("id");
+    fixture.run_shell(&format!(
+        "STRONGROOM_BACKUP_PASSPHRASE=a-long-passphrase strongroom backup restore backup --force --only-version {third}"
+    ));
+    assert_eq!(read("state"), ["replaced", "in use"]);
 }

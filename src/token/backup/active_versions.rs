@@ -54,13 +54,18 @@ impl KeyRotationState {
         // A statement exempts only the versions that existed when it was made.
         let oldest = own.keys().min_by_key(|id| (!self.versions.contains_key(id), number(**id)));
         part.active = oldest.map(|id| {
-            let named =
-                self.restrictions.active_for(id.0).unwrap_or(ActiveVersion { number: number(*id), id: id.0 });
-            // While the oldest version had another owner, the one that it names may have been replaced.
-            self.restrictions
-                .active_for(named.id)
-                .filter(|_| own.contains_key(&Id(named.id)))
-                .unwrap_or(named)
+            let itself = ActiveVersion { number: number(*id), id: id.0 };
+            let mut active = self.restrictions.active_for(id.0).unwrap_or(itself);
+            // While a version had another owner, the one that it names may have been replaced or deleted.
+            while let Some(next) = self.restrictions.active_for(active.id) {
+                let is_own = own.contains_key(&Id(active.id))
+                    || !foreign.contains(&Id(active.id)) && own.contains_key(&Id(next.id));
+                if !is_own || next.number <= active.number {
+                    break;
+                }
+                active = next;
+            }
+            active
         });
         part
     }
