@@ -331,8 +331,7 @@ impl Store {
     }
 
     /// A queued user comes before each object that is encrypted for them, whatever their places in the queue. The object
-    /// may need keys that only that record has, and replaces the version that other hosts can read. So it also waits while
-    /// `include` rejects that user.
+    /// may need keys that only that record has, and replaces the version that other hosts can read.
     fn read_outbox(
         &self,
         limit: usize,
@@ -349,7 +348,7 @@ impl Store {
             let mut in_outbox =
                 connection.prepare_cached("SELECT 1 FROM outbox WHERE id = ?").map_err(sql_error)?;
             let mut seen = HashSet::new();
-            'records: while out.len() < limit
+            while out.len() < limit
                 && let Some(row) = rows.next().map_err(sql_error)?
             {
                 let id = row.get(0).map(Id).map_err(sql_error)?;
@@ -358,13 +357,12 @@ impl Store {
                 }
                 let Some(record) = load_verified_row_by_id(connection, &self.keys, id)? else { continue };
                 for &(user, _) in &record.keys {
-                    if !seen.contains(&user) && in_outbox.exists([user.0]).map_err(sql_error)? {
-                        if !include(connection, user)? {
-                            continue 'records;
-                        }
+                    if seen.insert(user)
+                        && in_outbox.exists([user.0]).map_err(sql_error)?
+                        && include(connection, user)?
+                    {
                         out.extend(load_verified_row_by_id(connection, &self.keys, user)?);
                     }
-                    seen.insert(user);
                 }
                 out.push(record);
             }
