@@ -111,17 +111,22 @@ fn measure_round(
         found[0]
     };
     let mut times = [const { Vec::new() }; 4];
+    let mut keys = Vec::new();
     for number in (0..KEYS_PER_ROUND).map(|turn| ((round * KEYS_PER_ROUND + turn) * 7919 + 13) % key_count) {
         let mut key = 0;
         times[0].push(measure_micros(|| key = find(number)));
+        times[2].push(measure_micros(|| assert_eq!(find(number), key)));
+        times[3].push(measure_micros(|| read_four_attributes(subject, key)));
+        keys.push(key);
+    }
+    // A first use authenticates many records, which would empty the processor's caches for the other measurements.
+    for key in keys {
         let encrypt =
             || subject.operation(subject.session, Task::Encrypt(64), Keys { public: key, private: key });
         // opencryptoki has no AES-GCM.
         if subject.name != "opencryptoki" {
             times[1].push(measure_micros(|| drop(encrypt().expect(&subject.name))));
         }
-        times[2].push(measure_micros(|| assert_eq!(find(number), key)));
-        times[3].push(measure_micros(|| read_four_attributes(subject, key)));
     }
     let [first_find, first_use, repeated_find, attributes] =
         times.map(|times| if times.is_empty() { f64::NAN } else { Samples(times).median() });
