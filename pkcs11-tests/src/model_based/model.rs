@@ -55,8 +55,8 @@ pub enum VersionState {
 #[derive(Clone, Debug)]
 pub struct Version {
     pub owner: User,
-    /// The number of ownership transfers.
-    transfers: u32,
+    /// How often the version got another owner, or lost users at its activation. In a merge, the higher count wins.
+    reassignments: u32,
     /// All users with whom the owner has ever shared this version.
     pub users: BTreeSet<User>,
     pub state: VersionState,
@@ -157,7 +157,7 @@ impl Model {
             Command::Create(key) => {
                 let (owner, users) = (USERS[0], BTreeSet::new());
                 let version =
-                    Version { owner, transfers: 0, users, state: VersionState::Active, deleted: false };
+                    Version { owner, reassignments: 0, users, state: VersionState::Active, deleted: false };
                 self.tokens[slot].versions.insert((key, 1), version);
             }
             Command::Share(key, user) => {
@@ -204,7 +204,7 @@ impl Model {
                 self.tokens[slot].update_versions(key.key, scope, |version| {
                     version.users.remove(to);
                     version.owner = to;
-                    version.transfers += 1;
+                    version.reassignments += 1;
                 });
             }
             Command::Delete(key) => {
@@ -277,7 +277,7 @@ impl Model {
         }
     }
 
-    /// Activates the key's pending version, and shares it with all users of the old version. The old version can still
+    /// Activates the key's pending version, which gets exactly the users of the old version. The old version can still
     /// sign until the end of the next day, for applications that still use the old certificate.
     fn finish_rotation(&mut self, slot: Slot, key: Key) {
         let fixes_validity = self.is_enabled(Rule::RetirementFixesValidity);
@@ -293,8 +293,8 @@ impl Model {
         put(new, VersionState::Active);
         let users = token.versions[&(key, old)].users.clone();
         token.update_versions(key, Scope::One(new), |version| {
-            let others = users.iter().filter(|user| **user != version.owner);
-            version.users.extend(others.copied());
+            version.reassignments += u32::from(!version.users.is_subset(&users));
+            version.users = users.iter().copied().filter(|user| *user != version.owner).collect();
         });
     }
 
@@ -447,9 +447,10 @@ impl Version {
     /// Merges another host's copy of this version into this one.
     fn merge(&mut self, other: &Version) {
         self.deleted |= other.deleted;
-        if other.transfers > self.transfers {
-            (self.owner, self.transfers, self.users) = (other.owner, other.transfers, other.users.clone());
-        } else if other.transfers == self.transfers {
+        if other.reassignments > self.reassignments {
+            (self.owner, self.reassignments, self.users) =
+                (other.owner, other.reassignments, other.users.clone());
+        } else if other.reassignments == self.reassignments {
             self.users.extend(&other.users);
         }
         self.state = match (self.state, other.state) {

@@ -10,12 +10,12 @@
 //! sequences, and `PROMISES_SEED` is the seed of the first. To skip known bugs, name their rules in
 //! `PROMISES_LEAVE_OUT`: `OperationsEnd,AllAreShared` (`src/model_based/rules.rs`).
 
-use pkcs11_tests::model_based::commands::Step;
+use pkcs11_tests::model_based::commands::{Command, KeyTarget, Step, VersionSelector};
 use pkcs11_tests::model_based::driver::ModelDriver;
 use pkcs11_tests::model_based::environment::TemplateTokens;
 use pkcs11_tests::model_based::invariants::scenarios::SCENARIOS;
 use pkcs11_tests::model_based::invariants::{self, Runner, Template};
-use pkcs11_tests::model_based::model::{Model, TokenRelation};
+use pkcs11_tests::model_based::model::{Model, SECRET_KEY_NAME, TokenRelation};
 use pkcs11_tests::model_based::other_people::{
     self, DividedKey, LockedAccounts, PlantedCertificates, TrustedCopies,
 };
@@ -86,6 +86,33 @@ fn violation_of_each_rule_would_be_detected() {
     let mut fixture = ModelDriver::new(two.copies(), "role_user");
     Rule::CLONE_RULES.iter().for_each(|(rule, steps)| play(*rule, steps, &mut fixture, 2));
     assert!(broken.is_empty(), "{} rules are broken: {broken:?}", broken.len());
+}
+
+#[test]
+fn rotation_lifts_no_revocation() {
+    use Command::*;
+    let key = SECRET_KEY_NAME;
+    let [all, old, new] = [VersionSelector::All, VersionSelector::One(1), VersionSelector::One(2)]
+        .map(|which| KeyTarget { key, which });
+    let fresh = TemplateTokens::new(1);
+    let mut driver = ModelDriver::new(fresh.copies(), "role_user");
+    for changes in [
+        &[Unshare(old, "bob")][..],
+        &[Unshare(new, "bob")],
+        &[Unshare(all, "bob"), Share(old, "bob")],
+        &[Unshare(all, "bob"), Share(old, "bob"), Unshare(old, "bob")],
+        &[Share(new, "eve")],
+    ] {
+        let before = [Create(key), Share(all, "bob"), Rotate(key), BackUp];
+        let after = [Finish(key), RetireNow(key), Delete(new), Restore((key, 2)), Share(all, "bob")];
+        let mut model = build_model(1);
+        driver.begin();
+        for command in [&before, changes, &after].concat() {
+            if let Err(wrong) = driver.step((0, command), &mut model) {
+                panic!("{wrong}\n{}", driver.script());
+            }
+        }
+    }
 }
 
 #[test]

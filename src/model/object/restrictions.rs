@@ -30,7 +30,7 @@ use super::{Object, Template, Value, version};
 use crate::object::family::ActiveVersion;
 use cryptoki_sys::*;
 use legacy_attributes::WRITTEN_TO_VERSIONS_MARKER;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use strongroom_crypto::Hash;
 
 /// The 16-byte ID of a user, a key version or a cluster host.
@@ -337,6 +337,17 @@ impl Restrictions {
     pub fn is_share_revoked(&self, user: RawId, version: RawId) -> bool {
         let subject = RestrictionTarget { kind: CKA_STRONGROOM_SHARED_WITH, user, version };
         self.strictest_value(StricterValue::Less, subject) == Some(&[0]) || self.is_unreadable_for(version)
+    }
+
+    /// Returns the users whose access to the key version `version` the owner has revoked.
+    pub fn revoked_users(&self, version: RawId) -> BTreeSet<RawId> {
+        self.statements
+            .iter()
+            .map(|one| RestrictionTarget { version, ..one.subject })
+            .filter(|subject| subject.kind == CKA_STRONGROOM_SHARED_WITH)
+            .filter(|subject| self.strictest_value(StricterValue::Less, *subject) == Some(&[0]))
+            .map(|subject| subject.user)
+            .collect()
     }
 
     /// Records that a pending key version became active. The previous version enters its grace period, during which it

@@ -436,7 +436,15 @@ pub(super) fn record_succession(
         let was_activated = activation != Some(Activation::Pending);
         key_restrictions
             .list_version(author, ListedVersion { number: active.number, id: id.0, was_activated });
+        // A rotation lifts no revocation: neither the predecessor's, nor one that the version had while it was pending.
+        let mut revoked = key_restrictions.revoked_users(old.header.id.0);
+        if activation.is_none() {
+            revoked.extend(key_restrictions.revoked_users(id.0));
+        }
         key_restrictions.inherit_version_exemptions(author, old.header.id.0, id.0);
+        for user in &revoked - &key_restrictions.revoked_users(id.0) {
+            key_restrictions.record_sharing(author, user, false, Some(id.0));
+        }
         key_restrictions.adopt_version_attributes(author, new, id.0);
     })
 }
