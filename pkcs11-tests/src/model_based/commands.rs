@@ -223,11 +223,18 @@ fn possible_commands(model: &Model, slot: Slot) -> Vec<Vec<Command>> {
     let misses = |key: Key, then: &std::collections::BTreeMap<VersionId, Version>| {
         then.keys().any(|id| id.0 == key && token.versions[id].deleted)
     };
+    // The sequences of `invariants` cover the restores that make a retired version active again.
+    let reverts = |key: Key, then: &std::collections::BTreeMap<VersionId, Version>| {
+        let was_replaced = |(id, then): (&VersionId, &Version)| {
+            id.0 == key && then.state == VersionState::Active && token.versions[id].state != then.state
+        };
+        token.version_in_state(key, VersionState::Active).is_none() && then.iter().any(was_replaced)
+    };
     let restored = token.backups.last().into_iter().flat_map(|then| {
         then.iter()
             .filter(has_same_owner)
             .map(|(id, _)| *id)
-            .filter(|id| misses(id.0, then))
+            .filter(|id| misses(id.0, then) && !reverts(id.0, then))
             .collect::<Vec<_>>()
     });
     let kinds = vec![

@@ -23,10 +23,7 @@ fn inject_random_fault(hosts: &mut TestCluster, rng: &mut SeededRng) {
         4 => hosts.kill_agent(host),
         5 => hosts.etcd.kill_member(member),
         6 => hosts.etcd.freeze_member(member),
-        _ => {
-            let revision = hosts.etcd.revision();
-            hosts.etcd.etcdctl(&["compaction", &revision.to_string()]);
-        }
+        _ => hosts.etcd.compact(),
     }
     std::thread::sleep(fault_duration);
     hosts.proxies[host].heal();

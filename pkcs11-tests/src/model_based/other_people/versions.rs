@@ -9,7 +9,7 @@ use crate::model_based::invariants::state::Version;
 use crate::model_based::invariants::{CheckResult, Invariant};
 use crate::model_based::model::User;
 use crate::seeded_rng::SeededRng;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 const LABEL: &str = "site";
 const ALICE: User = "alice";
@@ -61,6 +61,8 @@ pub struct DividedKey {
     in_backup: Vec<Version>,
     /// The ids of the versions that their own owner has retired with `--retire-now`, and not resumed since.
     compromised: BTreeSet<String>,
+    /// The end date that each version last had before its retirement, by its id.
+    unretired_end_dates: BTreeMap<String, String>,
     /// The commands so far, each with the versions that its author owned.
     history: Vec<(User, Change, Vec<String>)>,
 }
@@ -161,6 +163,9 @@ impl DividedKey {
     /// Reads all versions again, and returns them as they were before.
     fn read_versions(&mut self, trial: &mut Trial<'_>) -> Vec<Version> {
         let before = std::mem::take(&mut self.versions);
+        for version in before.iter().filter(|version| !version.retired) {
+            self.unretired_end_dates.insert(version.id.clone(), version.end_date.clone());
+        }
         for owner in [ALICE, BOB] {
             trial.program.log_in(&trial.config(), 0, owner, LABEL).expect("an owner's login");
             let visible = trial.program.key_state(LABEL).versions;
@@ -275,12 +280,21 @@ impl DividedKey {
                 Change::SetValidity(validity) => validity.dates(author)[1] == *end_date,
                 _ => false,
             };
-            before.retired && (*end_date == saved.end_date || self.changes_by_owners_of(before).any(sets_it))
+            let had_it =
+                *end_date == saved.end_date || self.unretired_end_dates.get(&before.id) == Some(end_date);
+            before.retired && (had_it || self.changes_by_owners_of(before).any(sets_it))
         };
+        // The restore of a user leaves a successor in place that they have given away.
+        let keeps_successor = self
+            .versions
+            .iter()
+            .any(|other| !scope.includes(&other.owner) && !other.retired && other.number > before.number);
         self.require_state(invariant, before, |now| {
+            let is_as_saved = now.retired == saved.retired
+                && (now.suspended == must_suspend || now.suspended && may_suspend);
+            let stays_retired = is_revived && now.retired && !now.works && now.suspended == before.suspended;
             now.owner == saved.owner
-                && now.retired == saved.retired
-                && (now.suspended == must_suspend || now.suspended && may_suspend)
+                && (is_as_saved || keeps_successor && stays_retired)
                 && now.start_date == before.start_date
                 && (now.end_date == before.end_date || was_hidden(&now.end_date))
         })
