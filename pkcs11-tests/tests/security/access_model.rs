@@ -89,7 +89,7 @@ fn violation_of_each_rule_would_be_detected() {
 }
 
 #[test]
-fn rotation_lifts_no_revocation() {
+fn rotation_lifts_no_restriction() {
     use Command::*;
     let key = SECRET_KEY_NAME;
     let [all, old, new] = [VersionSelector::All, VersionSelector::One(1), VersionSelector::One(2)]
@@ -102,6 +102,10 @@ fn rotation_lifts_no_revocation() {
         &[Unshare(all, "bob"), Share(old, "bob")],
         &[Unshare(all, "bob"), Share(old, "bob"), Unshare(old, "bob")],
         &[Share(new, "eve")],
+        &[Suspend(old)],
+        &[Suspend(all), Resume(old)],
+        &[SetValidity(old, Some(1), None)],
+        &[SetValidity(all, Some(1), None), SetValidity(old, None, None)],
     ] {
         let before = [Create(key), Share(all, "bob"), Rotate(key), BackUp];
         let after = [Finish(key), RetireNow(key), Delete(new), Restore((key, 2)), Share(all, "bob")];

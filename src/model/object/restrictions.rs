@@ -403,6 +403,16 @@ impl Restrictions {
         }
     }
 
+    /// Records a version's own value of each restriction that is recorded only for other versions. Call this when a
+    /// pending version is activated, because a backup may hold it with the laxer values that it had before.
+    pub fn pin_version_attributes(&mut self, writer: StatementAuthor, object: &Object, version: RawId) {
+        for rule in RESTRICTION_RULES {
+            if self.has_recorded_value(rule.kind, WILDCARD_ID) && self.value(rule, version).is_none() {
+                self.set_for_version(writer, rule.kind, WILDCARD_ID, version, &bytes(object, rule.kind));
+            }
+        }
+    }
+
     /// Returns whether the key version `object` has been superseded by the active version and must be retired. This
     /// includes the losing version when two hosts rotated the key concurrently.
     fn is_superseded_version(&self, object: &Object, id: RawId) -> bool {

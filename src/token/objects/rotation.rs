@@ -446,6 +446,9 @@ pub(super) fn record_succession(
             key_restrictions.record_sharing(author, user, false, Some(id.0));
         }
         key_restrictions.adopt_version_attributes(author, new, id.0);
+        if activation.is_none() {
+            key_restrictions.pin_version_attributes(author, new, id.0);
+        }
     })
 }
 

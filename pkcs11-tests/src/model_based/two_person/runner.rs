@@ -96,7 +96,8 @@ impl<'a> Runner<'a> {
             let place = if signers == Signers::Elsewhere { 1 - slot } else { slot };
             let request = self.request_and_sign(place, &line, &people);
             // Replicating a user whom the other token has already copies nothing, and so needs no approval.
-            let has_acted = |data: Value| data["done"] != false && data["replicated"] != 0;
+            let has_acted =
+                |data: Value| data["done"] != false && (act != Act::ReplicateUser || data["replicated"] != 0);
             let succeeded = self.try_run(slot, &[], &line).is_some_and(has_acted);
             // An approved request that was not spent would let a later step succeed. Unapproved ones stay.
             if let Some(id) = request.filter(|_| !succeeded) {
