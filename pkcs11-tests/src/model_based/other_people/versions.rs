@@ -284,11 +284,15 @@ impl DividedKey {
                 *end_date == saved.end_date || self.unretired_end_dates.get(&before.id) == Some(end_date);
             before.retired && (had_it || self.changes_by_owners_of(before).any(sets_it))
         };
-        // The restore of a user leaves a successor in place that they have given away.
+        // The restore of a user leaves a successor in place that they have given away since the backup.
+        let was_given_away = |other: &Version| {
+            !scope.includes(&other.owner)
+                && find(&self.in_backup, other).is_none_or(|saved| scope.includes(&saved.owner))
+        };
         let keeps_successor = self
             .versions
             .iter()
-            .any(|other| !scope.includes(&other.owner) && !other.retired && other.number > before.number);
+            .any(|other| was_given_away(other) && !other.retired && other.number > before.number);
         self.require_state(invariant, before, |now| {
             let is_as_saved = now.retired == saved.retired
                 && (now.suspended == must_suspend || now.suspended && may_suspend);
