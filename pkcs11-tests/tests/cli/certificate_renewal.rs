@@ -317,6 +317,20 @@ fn certificates_are_replicated_to_a_clone_with_their_key() {
 }
 
 #[test]
+fn replication_does_not_leave_a_clone_without_an_active_version() {
+    let vault = create_token_with_ca();
+    let output = run_script(
+        &vault,
+        "strongroom key rotate web; clone; far key suspend web; far key resume web
+         strongroom key rotate web --finish; if replicate web; then exit 1; fi",
+    );
+    assert_contains(&output, "still pending at the destination");
+    run_script(&vault, "far key export web | cmp - <(strongroom key export web.v1)");
+    run_script(&vault, "far key rotate web --finish; strongroom key rotate web --retire-now; replicate web");
+    run_script(&vault, "far key export web | cmp - <(strongroom key export web)");
+}
+
+#[test]
 fn another_users_certificate_is_not_replicated_or_paired_with_the_new_key() {
     let vault = create_token_with_ca();
     let output = run_script(

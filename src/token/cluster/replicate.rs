@@ -144,6 +144,7 @@ impl Token {
     ///   trusted;
     /// * the owner or a grantee is missing at the destination, or has different keys there and the caller cannot
     ///   decrypt the object for them;
+    /// * the destination would keep a version pending whose predecessor the copy retires;
     /// * nothing was copied because the object is newer or destroyed at the destination.
     pub fn replicate_records(
         &self,
@@ -164,6 +165,9 @@ impl Token {
             return Err(refusal);
         }
         if !new.is_empty() {
+            for kept in copies.iter().filter(|copied| copied.result == ImportOutcome::LocalIsNewer) {
+                transfer.check_no_activation_is_lost(kept.row.record.header.id)?;
+            }
             let note = |event, copied: &PreparedCopy| {
                 PendingAuditEntry::of(event).object(copied.row.record.header.id)
             };
@@ -492,6 +496,25 @@ impl CloneTransfer<'_> {
     fn bypasses_quorum(&self) -> Result<bool> {
         let destination = Authority::officers(&*self.destination.store)?;
         Ok(!destination.is_empty() && destination != Authority::officers(&*self.source.store)?)
+    }
+
+    /// Fails if only the source has activated this version, of which the destination keeps its own revision. The rest of
+    /// the copy would retire its predecessor, and no version there would have the key's label.
+    fn check_no_activation_is_lost(&self, id: Id) -> Result<()> {
+        let source = &self.source.store;
+        let row = source.full_record(id)?.ok_or_else(|| build_no_such_object_error(id))?;
+        let Some(series) = find_first_version_id(source, &row)? else { return Ok(()) };
+        let active_at = |store: &Store| -> Result<_> {
+            Ok(restrictions::load_for_series(store, series)?.and_then(|recorded| recorded.active_for(id.0)))
+        };
+        let Some(active) = active_at(source)?.filter(|active| active.id == id.0) else { return Ok(()) };
+        if active_at(&self.destination.store)?.map_or(1, |there| there.number) < active.number {
+            return Err(build_prohibited_error(
+                "the key's new version is still pending at the destination, and was changed there: first run \
+                 `strongroom key rotate KEY --finish` at the destination",
+            ));
+        }
+        Ok(())
     }
 
     /// Returns whether an officer has trusted an object of the user at the source. Trust is in an index term at first,
