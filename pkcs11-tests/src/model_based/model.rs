@@ -292,6 +292,11 @@ impl Model {
         put(old, VersionState::Retired { signs_until });
         put(new, VersionState::Active);
         let users = token.versions[&(key, old)].users.clone();
+        for user in &token.versions[&(key, new)].users - &users {
+            if !token.statements.is_unshared(user, (key, new)) {
+                token.statements.record(key, Scope::One(new), Restriction::Shared(user, false));
+            }
+        }
         token.update_versions(key, Scope::One(new), |version| {
             version.reassignments += u32::from(!version.users.is_subset(&users));
             version.users = users.iter().copied().filter(|user| *user != version.owner).collect();

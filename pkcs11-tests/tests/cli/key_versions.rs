@@ -372,3 +372,35 @@ fn restoring_an_old_version_keeps_the_active_one_after_others_were_given_away_an
     ));
     assert_eq!(read("state"), ["replaced", "in use"]);
 }
+
+#[test]
+fn finishing_names_the_users_who_lose_the_key_and_a_restore_does_not_give_it_back() {
+    let fixture = CliFixture::new();
+    let output = fixture.run_shell(
+        "strongroom key create site --type AES-256 --share-with bob; strongroom key unshare site bob --only
+        strongroom key rotate site; strongroom key share site bob --only; strongroom key share site.next alice
+        STRONGROOM_BACKUP_PASSPHRASE=a-long-passphrase strongroom backup create --out backup
+        strongroom key rotate site --finish 2>&1",
+    );
+    for name in ["alice", "bob"] {
+        cli::assert_contains(&output, &format!("key share KEY {name} --only"));
+    }
+    let list_users = |key: &str| fixture.json(&["key", "info", key])["shared_with"].to_string();
+    assert_eq!(list_users("site"), "[]");
+    fixture
+        .run_shell("STRONGROOM_BACKUP_PASSPHRASE=a-long-passphrase strongroom backup restore backup --force");
+    assert_eq!(list_users("site.next"), "[]");
+    fixture.run_shell("strongroom key rotate site --finish; strongroom key share site bob --only");
+    assert_eq!(list_users("site"), r#"["bob"]"#);
+}
+
+#[test]
+fn rotating_a_retired_version_keeps_the_end_date_that_its_grace_period_hid() {
+    let fixture = CliFixture::new();
+    fixture.run_shell(
+        "strongroom key create site --type AES-256; strongroom key set-validity site --only --until 2099-01-01
+        strongroom key rotate site --retire-now; strongroom key rotate site; strongroom key rotate site --finish
+        strongroom key delete site --only --yes; strongroom key rotate site.v2",
+    );
+    assert_eq!(fixture.json(&["key", "info", "site"])["end_date"], "2099-01-01");
+}

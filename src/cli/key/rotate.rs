@@ -170,7 +170,7 @@ fn format_rotation_report(report: &RotationReport, is_closed: impl Fn() -> bool)
     }
     if report.is_suspended {
         output = output.append_line(hint!(
-            "The new version is suspended, like the old one. To resume it, run `strongroom key resume {display_name}`.",
+            "The new version is suspended. To resume it, run `strongroom key resume {display_name}`.",
             display_name = argument(&new.display_name)
         ));
     }

@@ -60,12 +60,14 @@ const fn rule(kind: AttributeType, stricter: StricterValue, is_permanent: bool) 
     RestrictionRule { kind, stricter, is_permanent }
 }
 
+const END_DATE_RULE: RestrictionRule = rule(CKA_END_DATE, StricterValue::Less, false);
+
 /// The attributes with which an owner can restrict a key. Each row says which value is stricter, and whether the
 /// restriction is irreversible.
 const RESTRICTION_RULES: &[RestrictionRule] = &[
     rule(CKA_STRONGROOM_SUSPENDED, StricterValue::Greater, false),
     rule(CKA_START_DATE, StricterValue::Greater, false),
-    rule(CKA_END_DATE, StricterValue::Less, false),
+    END_DATE_RULE,
     rule(CKA_STRONGROOM_AUDIT_USE, StricterValue::Greater, false),
     rule(CKA_SENSITIVE, StricterValue::Greater, true),
     rule(CKA_EXTRACTABLE, StricterValue::Less, true),
@@ -89,6 +91,11 @@ impl RestrictionRule {
 }
 
 impl StricterValue {
+    /// Returns whether a value is a date, or the stricter value of a flag.
+    fn restricts(self, value: &[u8]) -> bool {
+        !matches!((self, value), (_, []) | (StricterValue::Greater, [0]) | (StricterValue::Less, [1]))
+    }
+
     fn pick_stricter<'a>(self, one: &'a [u8], other: &'a [u8]) -> &'a [u8] {
         match self {
             StricterValue::Greater => one.max(other),
@@ -403,13 +410,32 @@ impl Restrictions {
         }
     }
 
-    /// Records a version's own value of each restriction that is recorded only for other versions. Call this when a
-    /// pending version is activated, because a backup may hold it with the laxer values that it had before.
+    /// Records each restriction of a version that is recorded only for other versions. Call this when a pending version
+    /// is activated, because a backup may hold it with the laxer values that it had before.
     pub fn pin_version_attributes(&mut self, writer: StatementAuthor, object: &Object, version: RawId) {
         for rule in RESTRICTION_RULES {
-            if self.has_recorded_value(rule.kind, WILDCARD_ID) && self.value(rule, version).is_none() {
-                self.set_for_version(writer, rule.kind, WILDCARD_ID, version, &bytes(object, rule.kind));
+            if self.has_recorded_value(rule.kind, WILDCARD_ID) {
+                self.pin_attribute(writer, rule, object, version);
             }
+        }
+    }
+
+    /// Records the end date of a version that is about to be retired, because its retirement may overwrite that attribute.
+    pub fn pin_end_date(&mut self, writer: StatementAuthor, object: &Object, version: RawId) {
+        self.pin_attribute(writer, &END_DATE_RULE, object, version);
+    }
+
+    /// Records a restriction that so far is only in a version's attributes.
+    fn pin_attribute(
+        &mut self,
+        writer: StatementAuthor,
+        rule: &RestrictionRule,
+        object: &Object,
+        version: RawId,
+    ) {
+        let own = bytes(object, rule.kind);
+        if rule.stricter.restricts(&own) && self.value(rule, version).is_none() {
+            self.set_for_version(writer, rule.kind, WILDCARD_ID, version, &own);
         }
     }
 
@@ -439,9 +465,7 @@ impl Restrictions {
 
     /// Sets CKA_END_DATE of `object` to the end date that is recorded for the key version `id`, if there is one.
     pub fn apply_end_date(&self, object: &mut Object, id: RawId) {
-        let subject = RestrictionTarget { kind: CKA_END_DATE, user: WILDCARD_ID, version: id };
-        if let Some(last) = self.strictest_value(StricterValue::Less, subject).filter(|last| !last.is_empty())
-        {
+        if let Some(last) = self.value(&END_DATE_RULE, id).filter(|last| !last.is_empty()) {
             set_attribute_bytes(object, CKA_END_DATE, last);
         }
     }

@@ -18,18 +18,22 @@ use crate::objects::sharing::SharingChange;
 use crate::objects::versions::certificate_search_template;
 use crate::policy::{Operation, attacks};
 use crate::records::object::{DecryptedObject, source_of};
+use crate::records::user::{ReadUsers, User};
 use crate::transaction::WriteDurability;
 use crate::{Access, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
+use std::collections::BTreeSet;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_crypto::der::{OCTET_STRING, element};
 use strongroom_crypto::pkcs8::{self, PublicKey};
+use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::object::certificate::{CertificateStatus, strip_validity_suffix};
 use strongroom_model::object::{AttributeType, Object, Value, restrictions, version};
 use strongroom_model::token::{Handle, RotatedKey};
+use strongroom_store::ReadRecords;
 
 /// Returns the modulus or EC point of a certificate or public key, encoded as in the private key's attributes. Returns
 /// `None` for other key types.
@@ -141,6 +145,7 @@ impl Token {
         let (from, to) = (version::number(key.object()), version::number(new.key.key.object()));
         let retired = version::retire_with_grace_period(key.object(), utc_date(1));
         attacks::check_attribute_change(self.relaxed_rules(), key.object(), &retired)?;
+        let users_before = &self.list_users_of(&old.key)? | &self.list_users_of(&new.key)?;
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             self.require_keys_approval(change, login, [&old.key, &new.key], &acts::KEY_ROTATE, |act| {
                 let how = format!("activate the pending version {to}, and retire version {from}");
@@ -193,7 +198,33 @@ impl Token {
             index.invalidate_restrictions();
             old.all().chain(new.all()).for_each(|one| index.evict(one.header.id));
         }
+        if let Err(error) = self.warn_of_lost_users(&users_before, &new.key) {
+            log::warn!(
+                "the rotation is finished, but the new version's users cannot be read: {}",
+                error.name()
+            );
+        }
         self.build_rotation_result(access, &new.key)
+    }
+
+    /// Returns the users who can use a key version, including its owner.
+    fn list_users_of(&self, version: &DecryptedObject) -> Result<BTreeSet<Id>> {
+        let grantees = self.store()?.grantees(version.header.id)?;
+        let users = self.filter_unrevoked_grantees(version.key.object(), version.header.id, grantees)?;
+        Ok(users.into_iter().collect())
+    }
+
+    /// Names each user who could use only one of the two versions, and so cannot use the one that is now `active`.
+    fn warn_of_lost_users(&self, users_before: &BTreeSet<Id>, active: &DecryptedObject) -> Result<()> {
+        for id in users_before - &self.list_users_of(active)? {
+            if let Some(User { name, .. }) = self.store()?.user(id)? {
+                log::warn!(
+                    "{name} could use only one of the two versions, and cannot use the new one: to allow that, run \
+                     `strongroom key share KEY {name} --only`"
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Returns the handles and version number of a key version, for its owner.

@@ -424,6 +424,10 @@ pub(super) fn record_succession(
     id: Id,
     activation: Option<Activation>,
 ) -> Result<()> {
+    // A pending version loses the users that its predecessor lacks, but a backup may still hold their grants.
+    let mut dropped_users = change.grantees(id)?;
+    let kept_users = change.grantees(old.header.id)?;
+    dropped_users.retain(|user| !kept_users.contains(user));
     restrictions::update_for_owner(change, old, |key_restrictions, author| {
         let active = ActiveVersion { number: version::number(new), id: id.0 };
         match activation {
@@ -440,6 +444,7 @@ pub(super) fn record_succession(
         let mut revoked = key_restrictions.revoked_users(old.header.id.0);
         if activation.is_none() {
             revoked.extend(key_restrictions.revoked_users(id.0));
+            revoked.extend(dropped_users.iter().map(|user| user.0));
         }
         key_restrictions.inherit_version_exemptions(author, old.header.id.0, id.0);
         for user in &revoked - &key_restrictions.revoked_users(id.0) {
@@ -448,6 +453,9 @@ pub(super) fn record_succession(
         key_restrictions.adopt_version_attributes(author, new, id.0);
         if activation.is_none() {
             key_restrictions.pin_version_attributes(author, new, id.0);
+        }
+        if was_activated && !version::is_retired(old.key.object()) {
+            key_restrictions.pin_end_date(author, old.key.object(), old.header.id.0);
         }
     })
 }
