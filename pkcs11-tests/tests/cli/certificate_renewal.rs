@@ -331,6 +331,15 @@ fn replication_does_not_leave_a_clone_without_an_active_version() {
 }
 
 #[test]
+fn a_clone_that_has_deleted_its_active_version_receives_it_as_retired() {
+    run_script(
+        &create_token_with_ca(),
+        "strongroom key rotate web; clone; far key suspend web; far key resume web; far key delete web --only --yes
+         strongroom key rotate web --finish; replicate web; far key info web.v1",
+    );
+}
+
+#[test]
 fn another_users_certificate_is_not_replicated_or_paired_with_the_new_key() {
     let vault = create_token_with_ca();
     let output = run_script(

@@ -15,7 +15,7 @@ pub use related_objects::{RelatedObject, RelatedObjectOutcome};
 use crate::approvals::Authority;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
-use crate::objects::rotation::undecrypted::find_first_version_id;
+use crate::objects::rotation::undecrypted::{find_first_version_id, is_retired};
 use crate::objects::{closed, restrictions, trusted};
 use crate::policy::{self, Operation};
 use crate::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
@@ -37,6 +37,7 @@ use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Object;
+use strongroom_model::object::family::ActiveVersion;
 use strongroom_model::token::{Handle, Role};
 use strongroom_store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 
@@ -501,16 +502,18 @@ impl CloneTransfer<'_> {
     /// Fails if only the source has activated this version, of which the destination keeps its own revision. The rest of
     /// the copy would retire its predecessor, and no version there would have the key's label.
     fn check_no_activation_is_lost(&self, id: Id) -> Result<()> {
-        let source = &self.source.store;
+        let (source, destination) = (&self.source.store, &self.destination.store);
         let row = source.full_record(id)?.ok_or_else(|| build_no_such_object_error(id))?;
         let Some(series) = find_first_version_id(source, &row)? else { return Ok(()) };
         let active_at = |store: &Store| -> Result<_> {
             Ok(restrictions::load_for_series(store, series)?.and_then(|recorded| recorded.active_for(id.0)))
         };
         let Some(active) = active_at(source)?.filter(|active| active.id == id.0) else { return Ok(()) };
-        if active_at(&self.destination.store)?.map_or(1, |there| there.number) < active.number {
+        let there = active_at(destination)?.unwrap_or(ActiveVersion { number: 1, id: series.0 });
+        let predecessor = destination.load(RecordKind::Object, Id(there.id))?;
+        if there.number < active.number && predecessor.is_some_and(|record| !is_retired(&record.header)) {
             return Err(build_prohibited_error(
-                "the key's new version is still pending at the destination, and was changed there: first run \
+                "the key's new version is still pending at the destination, and was changed there: run \
                  `strongroom key rotate KEY --finish` at the destination",
             ));
         }
