@@ -11,6 +11,7 @@
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
+use crate::objects::restrictions::{first_version_id, load_for_series};
 use crate::objects::rotation::{
     Activation, record_succession, retire_object, rewrite_object, shared_users, utc_date,
 };
@@ -18,7 +19,7 @@ use crate::objects::sharing::SharingChange;
 use crate::objects::versions::certificate_search_template;
 use crate::policy::{Operation, attacks};
 use crate::records::object::{DecryptedObject, source_of};
-use crate::records::user::{ReadUsers, User};
+use crate::records::user::ReadUsers;
 use crate::transaction::WriteDurability;
 use crate::{Access, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
@@ -28,12 +29,11 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_crypto::der::{OCTET_STRING, element};
 use strongroom_crypto::pkcs8::{self, PublicKey};
-use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::object::certificate::{CertificateStatus, strip_validity_suffix};
 use strongroom_model::object::{AttributeType, Object, Value, restrictions, version};
 use strongroom_model::token::{Handle, RotatedKey};
-use strongroom_store::ReadRecords;
+use strongroom_store::{ReadRecords, WriteTransaction};
 
 /// Returns the modulus or EC point of a certificate or public key, encoded as in the private key's attributes. Returns
 /// `None` for other key types.
@@ -76,6 +76,20 @@ fn compute_conventional_key_ids(certificate: &Object) -> Vec<Vec<u8>> {
     };
     let values = [pkcs8::public_bits(info).map(<[u8]>::to_vec), modulus];
     values.into_iter().flatten().map(|value| Hash::Sha1.digest(&value)).collect()
+}
+
+/// Returns the names of the users who can use a key version, including its owner.
+fn list_user_names(change: &WriteTransaction<'_>, version: &DecryptedObject) -> Result<BTreeSet<String>> {
+    let id = version.header.id;
+    let series = first_version_id(version.key.object(), id).unwrap_or(id);
+    let recorded = load_for_series(change, series)?.unwrap_or_default();
+    let mut names = BTreeSet::new();
+    for grantee in change.grantees(id)? {
+        if !recorded.is_share_revoked(grantee.0, id.0) {
+            names.extend(change.user(grantee)?.map(|user| user.name));
+        }
+    }
+    Ok(names)
 }
 
 /// A private key with its public keys and certificates.
@@ -145,8 +159,7 @@ impl Token {
         let (from, to) = (version::number(key.object()), version::number(new.key.key.object()));
         let retired = version::retire_with_grace_period(key.object(), utc_date(1));
         attacks::check_attribute_change(self.relaxed_rules(), key.object(), &retired)?;
-        let users_before = &self.list_users_of(&old.key)? | &self.list_users_of(&new.key)?;
-        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+        let lost_users = self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             self.require_keys_approval(change, login, [&old.key, &new.key], &acts::KEY_ROTATE, |act| {
                 let how = format!("activate the pending version {to}, and retire version {from}");
                 act.with("how", super::closed::describe_rotation(&how, &[&old.key, &new.key]))
@@ -154,6 +167,7 @@ impl Token {
             let audit_entry =
                 PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", to);
             change.audit(access.login, audit_entry.object(new.key.header.id))?;
+            let users_before = &list_user_names(change, &old.key)? | &list_user_names(change, &new.key)?;
             let users = SharingChange::ShareWith(shared_users(change, &old.key.header)?);
             rewrite_object(change, login, &old.key, &retired, &[])?;
             for other in &old.others {
@@ -191,40 +205,20 @@ impl Token {
                 record_succession(change, &old.key, &object, one.header.id, None)?;
                 rewrite_object(change, login, one, &object, std::slice::from_ref(&users))?;
             }
-            Ok(())
+            Ok(&users_before - &list_user_names(change, &new.key)?)
         })?;
         {
             let mut index = self.lock_handles_for_change();
             index.invalidate_restrictions();
             old.all().chain(new.all()).for_each(|one| index.evict(one.header.id));
         }
-        if let Err(error) = self.warn_of_lost_users(&users_before, &new.key) {
+        for name in lost_users {
             log::warn!(
-                "the rotation is finished, but the new version's users cannot be read: {}",
-                error.name()
+                "{name} could use only one of the two versions, and cannot use the new one: to allow that, run \
+                 `strongroom key share KEY {name} --only`"
             );
         }
         self.build_rotation_result(access, &new.key)
-    }
-
-    /// Returns the users who can use a key version, including its owner.
-    fn list_users_of(&self, version: &DecryptedObject) -> Result<BTreeSet<Id>> {
-        let grantees = self.store()?.grantees(version.header.id)?;
-        let users = self.filter_unrevoked_grantees(version.key.object(), version.header.id, grantees)?;
-        Ok(users.into_iter().collect())
-    }
-
-    /// Names each user who could use only one of the two versions, and so cannot use the one that is now `active`.
-    fn warn_of_lost_users(&self, users_before: &BTreeSet<Id>, active: &DecryptedObject) -> Result<()> {
-        for id in users_before - &self.list_users_of(active)? {
-            if let Some(User { name, .. }) = self.store()?.user(id)? {
-                log::warn!(
-                    "{name} could use only one of the two versions, and cannot use the new one: to allow that, run \
-                     `strongroom key share KEY {name} --only`"
-                );
-            }
-        }
-        Ok(())
     }
 
     /// Returns the handles and version number of a key version, for its owner.
