@@ -70,6 +70,7 @@ class Directories(Case):
         [key] = self.ours.find(CLASS="CKO_PRIVATE_KEY")
         self.ours.use("Sign", key, "ECDSA")
         self.sh("softhsm2-util --delete-token --token one")
+        time.sleep(0.05)  # A program may use a cached key for this long: see docs/reference/time-limits.md.
         self.assertRaises(Refused, self.ours.use, "Sign", key, "ECDSA")
 
     def test_a_running_operation_ends_with_its_deleted_token(self):
