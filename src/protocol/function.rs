@@ -198,6 +198,12 @@ impl Function {
         }
     }
 
+    /// Returns whether the function takes a part of a multi-part message.
+    pub const fn continues_message(self) -> bool {
+        use Function::*;
+        matches!(self, C_EncryptMessageNext | C_DecryptMessageNext | C_SignMessageNext | C_VerifyMessageNext)
+    }
+
     /// Returns whether a call may change what a key is allowed to do. Creating an object counts, because importing a
     /// certificate can complete a key rotation.
     pub const fn may_invalidate_keys(self) -> bool {

@@ -13,6 +13,7 @@ use crate::pkcs11::operation_journal::OperationJournal;
 use crate::pkcs11::recovery::{PLACEHOLDER_BUFFER_ADDRESS, build_request_with_input};
 use crate::pkcs11::slot::Call;
 use cryptoki_sys::*;
+use strongroom_base::error::Error;
 use strongroom_protocol::function::{
     Class, Function, MESSAGE_BASED_OPERATION_FLAGS, OperationSet, OperationStep, VERIFY_SIGNATURE,
 };
@@ -171,6 +172,32 @@ impl ClientSessionOperations {
         left
     }
 
+    /// Forgets the current message of a message-based operation, which can then be replayed whatever that message was.
+    fn end_message(&mut self, operation: OperationSet) {
+        self.status.in_message &= !operation;
+        self.randomized &= !operation;
+        self.journal.rewind(operation);
+    }
+
+    /// Ends what a call ends in a local token, if one of its operations could not be rebuilt on the host.
+    fn end_after_failed_replay(&mut self, call: &Call<'_>, replay: &OperationReplay) {
+        let (kinds, _) = call.operation_step();
+        match call.argument_error {
+            // In a dual-function call such as C_SignEncryptUpdate, a failure of the cipher ends only the cipher
+            // operation.
+            None => {
+                let cipher = kinds & replay.failed & CIPHER_OPERATIONS;
+                self.end(if cipher != 0 { cipher } else { kinds });
+            }
+            Some(Error::ArgumentsBad) if kinds & MESSAGE_BASED_OPERATION_FLAGS == 0 => {
+                self.end(kinds);
+            }
+            Some(Error::ArgumentsBad) if call.function.continues_message() => self.end_message(kinds),
+            // The program gets the error of its arguments, so the operation's next call must report the failure.
+            Some(_) => {}
+        }
+    }
+
     /// Returns a copy of the session's operations, with all of them marked as not yet existing on any host.
     pub(crate) fn snapshot(&self) -> ClientSessionOperations {
         let mut copy = ClientSessionOperations { started: None, confirmed: 0, ..self.clone() };
@@ -282,13 +309,10 @@ impl ClientSessionOperations {
         // A new `C_*Init` call may overwrite an operation that is marked `replaceable`. The replayed copy on the host
         // lacks that mark, so discard the copy unless this call continues the operation.
         let replaceable = replayed & self.status.replaceable & !self.status.awaiting_pin;
-        if replay.error.is_some() {
+        if replay.error.is_some() || call.argument_error.is_some() && replay.failed & kinds != 0 {
             let stale = self.mark_pending_replay(replay.failed | replaceable | kinds) | kinds;
             if is_step {
-                // In a dual-function call such as C_SignEncryptUpdate, a failure of the cipher ends only the cipher
-                // operation. A local token behaves the same way.
-                let cipher = kinds & replay.failed & CIPHER_OPERATIONS;
-                self.end(if cipher != 0 { cipher } else { kinds });
+                self.end_after_failed_replay(call, replay);
             }
             return stale;
         }
@@ -343,8 +367,7 @@ impl ClientSessionOperations {
             & affected_operations(call, outcome.code)
             & if advances { !0 } else { before.replaceable };
         if continuing & MESSAGE_BASED_OPERATION_FLAGS & !reported.in_message != 0 && started == 0 {
-            self.journal.rewind(continuing);
-            self.randomized &= !continuing;
+            self.end_message(continuing);
             recorded = 0;
         }
         match call.function.dual_function_parts() {
