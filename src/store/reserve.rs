@@ -133,8 +133,13 @@ impl Store {
         if statvfs(self.connector.resolved_path()).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail == 0) {
             return false;
         }
+        // Every login asks, so a full reserve costs only one system call.
+        let reserve = self.connector.disk_reserve();
+        if reserve.length() >= RESERVE_SIZE {
+            return true;
+        }
         self.refill_disk_reserve();
-        self.connector.disk_reserve().length() > 0
+        reserve.length() > 0
             || free_disk_space(self.connector.resolved_path()).is_none_or(|free| free >= RESERVE_SIZE)
     }
 
