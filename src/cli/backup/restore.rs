@@ -327,8 +327,8 @@ fn describe_object(object: &RestoredObject) -> String {
     };
     let trusted = if *trusted { "; an officer trusts it" } else { "" };
     let suspended = if *suspended { "; it is suspended" } else { "" };
-    let replaced = in_place.as_ref().map_or_else(String::new, |id| format!("; version {id} has replaced it"));
-    format!("{id} belongs to {owner}{shared}{trusted}{suspended}{replaced}.")
+    let active = in_place.as_ref().map_or_else(String::new, |id| format!("; the active version is {id}"));
+    format!("{id} belongs to {owner}{shared}{trusted}{suspended}{active}.")
 }
 
 fn merged(restored: RestoreOutcome) -> Output {
