@@ -20,6 +20,9 @@ use strongroom_base::error::{Error, Result};
 /// to four such chunks.
 const RESERVE_CHUNK_SIZE: u64 = 32 << 10;
 const RESERVE_SIZE: u64 = 32 * RESERVE_CHUNK_SIZE;
+/// The length of the reserve that is enough to record a failed login, with a wide margin. Below it, a correct password
+/// must write too, so that it fails whenever a wrong one cannot be counted.
+const SUFFICIENT_RESERVE: u64 = RESERVE_SIZE / 2;
 /// The free disk space that is required before the reserve file is created. That file sets aside space for recording
 /// failed logins on a full disk.
 const MIN_FREE_SPACE_FOR_RESERVE: u64 = 8 * RESERVE_SIZE;
@@ -126,8 +129,8 @@ impl Store {
         }
     }
 
-    /// Returns whether a failed login could be recorded now, because reserve or free space remains. Refills the reserve
-    /// if possible.
+    /// Returns whether a failed login could be recorded now, because enough of the reserve or of free space remains.
+    /// Refills the reserve if possible.
     pub fn can_record_failed_login(&self) -> bool {
         // SQLite may have to create its log, and the reserve holds no inode for that.
         if statvfs(self.connector.resolved_path()).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail == 0) {
@@ -138,9 +141,11 @@ impl Store {
         if reserve.length() >= RESERVE_SIZE {
             return true;
         }
-        self.refill_disk_reserve();
-        reserve.length() > 0
-            || free_disk_space(self.connector.resolved_path()).is_none_or(|free| free >= RESERVE_SIZE)
+        // The free space that the file system reports is of no use beyond a quota, at which refilling fails.
+        let is_disk_full = !self.refill_disk_reserve();
+        reserve.length() >= SUFFICIENT_RESERVE
+            || !is_disk_full
+                && free_disk_space(self.connector.resolved_path()).is_none_or(|free| free >= RESERVE_SIZE)
     }
 
     /// Refills the file that sets aside disk space for recording failed logins. Returns `false` if the disk is too

@@ -286,6 +286,14 @@ fn fill_disk(directory: &Path) {
     }
 }
 
+/// Fills the disk, except for this many bytes.
+fn fill_disk_leaving(directory: &Path, free_bytes: usize) {
+    let spare = directory.join("spare");
+    std::fs::write(&spare, vec![1u8; free_bytes]).expect("spare");
+    fill_disk(directory);
+    std::fs::remove_file(&spare).expect("spare");
+}
+
 #[test]
 fn full_disk_allows_logins_and_counts_failures() {
     run_in_mount_namespace("role_full_disk");
@@ -344,6 +352,41 @@ fn role_full_disk() {
 }
 
 #[test]
+fn correct_password_is_accepted_only_if_a_wrong_one_would_be_counted() {
+    run_in_mount_namespace("role_short_reserve");
+}
+
+#[test]
+#[ignore = "runs in a namespace of its own"]
+fn role_short_reserve() {
+    let original = tempfile::tempdir().expect("temporary directory");
+    let _fixture = DiskFixture::new(original.path(), &[]);
+    std::fs::write(original.path().join("token.db-reserve"), []).expect("reserve");
+    let disk = tempfile::tempdir().expect("temporary directory");
+    mount(&["-t", "tmpfs", "-o", "size=2m,mode=700", "tmpfs"], disk.path());
+    let log_in_to_copy = |pin: &str, free_bytes| {
+        let copy = disk.path().join("token");
+        Command::new("cp").arg("-a").arg(original.path()).arg(&copy).expect_success();
+        fill_disk_leaving(disk.path(), free_bytes);
+        let mut client = Role::start(&copy.join("config.toml"), "role_client");
+        let result = client.request(&format!("login {pin}"));
+        client.finish();
+        std::fs::remove_file(disk.path().join("filler")).expect("filler");
+        std::fs::remove_dir_all(&copy).expect("remove the copy");
+        result
+    };
+    let pin = std::str::from_utf8(PIN).expect("text");
+    let mut was_accepted = Vec::new();
+    for free_bytes in (0..160 << 10).step_by(4 << 10).chain((160 << 10..1 << 20).step_by(32 << 10)) {
+        let (right, wrong) = (log_in_to_copy(pin, free_bytes), log_in_to_copy("a-wrong-one", free_bytes));
+        let expected = if right == CKR_OK_TEXT { format_code(CKR_PIN_INCORRECT) } else { right.clone() };
+        assert_eq!(wrong, expected, "with {free_bytes} free bytes");
+        was_accepted.push(right == CKR_OK_TEXT);
+    }
+    assert!(was_accepted.contains(&true) && was_accepted.contains(&false), "{was_accepted:?}");
+}
+
+#[test]
 fn nearly_full_disk_reports_partial_changes() {
     run_in_mount_namespace("role_nearly_full_disk");
 }
@@ -373,12 +416,10 @@ fn command_in(directory: &Path, line: &str) -> Command {
 fn fail_halfway(original: &Path, line: &str, is_changed: impl Fn(&Path) -> bool) -> String {
     let disk = tempfile::tempdir().expect("temporary directory");
     mount(&["-t", "tmpfs", "-o", "size=16m,mode=700", "tmpfs"], disk.path());
-    let (copy, spare) = (disk.path().join("token"), disk.path().join("spare"));
+    let copy = disk.path().join("token");
     for free_bytes in (0..1 << 20).step_by(4 << 10) {
         Command::new("cp").arg("-a").arg(original).arg(&copy).expect_success();
-        std::fs::write(&spare, vec![1u8; free_bytes]).expect("spare");
-        fill_disk(disk.path());
-        std::fs::remove_file(&spare).expect("spare");
+        fill_disk_leaving(disk.path(), free_bytes);
         let message = command_in(&copy, line).expect_failure();
         std::fs::remove_file(disk.path().join("filler")).expect("filler");
         if is_changed(&copy) {
