@@ -327,8 +327,8 @@ fn describe_object(object: &RestoredObject) -> String {
     };
     let trusted = if *trusted { "; an officer trusts it" } else { "" };
     let suspended = if *suspended { "; it is suspended" } else { "" };
-    let active = in_place.as_ref().map_or_else(String::new, |id| format!("; the active version is {id}"));
-    format!("{id} belongs to {owner}{shared}{trusted}{suspended}{active}.")
+    let inactive = if in_place.is_some() { "; it is not the active version" } else { "" };
+    format!("{id} belongs to {owner}{shared}{trusted}{suspended}{inactive}.")
 }
 
 fn merged(restored: RestoreOutcome) -> Output {
