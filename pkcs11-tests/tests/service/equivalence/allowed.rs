@@ -64,8 +64,12 @@ pub fn find_tolerated_difference(
     }
     let is_context_login = step.get("user") == "context";
     let is_saving = step.function() == "C_GetOperationState";
-    // Between two messages this code does not mean that the operation has ended, so it may still need its PIN again.
-    let lacks_pin = step.function().ends_with("MessageNext") && remote == "CKR_USER_NOT_LOGGED_IN";
+    let purposes = step.purposes();
+    let is_dual = purposes.len() == 2;
+    // Between two messages, or if a dual-function call lacks its other operation, this code does not mean that the
+    // operation has ended. So it may still need its PIN again.
+    let lacks_pin =
+        (step.function().ends_with("MessageNext") || is_dual) && remote == "CKR_USER_NOT_LOGGED_IN";
     if local == "CKR_OPERATION_NOT_INITIALIZED" && !is_context_login && !lacks_pin {
         return None;
     }
@@ -77,7 +81,8 @@ pub fn find_tolerated_difference(
         && local == "CKR_OPERATION_NOT_INITIALIZED"
         && ["CKR_OK", "CKR_PIN_INCORRECT"].contains(&remote);
     let has_nothing_to_authenticate = is_context_login && remote == "CKR_OPERATION_NOT_INITIALIZED";
-    let purposes = step.purposes();
+    // A dual-function call that lacks one operation, and whose other operation has lost its key, has two faults.
+    let skips_key_check = is_dual && KEY_ERRORS.contains(&local) && remote == "CKR_OPERATION_NOT_INITIALIZED";
     let operations = model.sessions.get(step.get("session"))?.operations.iter();
     let concerned =
         operations.filter(|(purpose, _)| is_context_login || is_saving || purposes.contains(purpose));
@@ -88,6 +93,7 @@ pub fn find_tolerated_difference(
                 || codes.contains(&remote)
                 || wants_pin_again && *row == REAUTHENTICATION_DIFFERENCE
                 || has_nothing_to_authenticate && *row == LOST_KEY_DIFFERENCE
+                || skips_key_check && *row == LONG_OPERATION_DIFFERENCE
         })
         .map(|(row, _)| row)
 }
