@@ -42,6 +42,13 @@ impl DiskReserve {
         std::fs::symlink_metadata(&self.path).map_or(0, |file| file.len())
     }
 
+    /// Returns the length if the disk holds all of it, and 0 for a sparse file, as a copy or an archive may leave.
+    fn allocated_length(&self) -> u64 {
+        const STAT_BLOCK_SIZE: u64 = 512;
+        let file = std::fs::symlink_metadata(&self.path).ok();
+        file.filter(|file| file.blocks() >= file.len() / STAT_BLOCK_SIZE).map_or(0, |file| file.len())
+    }
+
     /// Opens the reserve file for resizing. Symlinks and hard links are rejected, so that root cannot be tricked into
     /// resizing another file when it works in a user's directory.
     fn open(&self) -> std::io::Result<File> {
@@ -55,7 +62,7 @@ impl DiskReserve {
     /// Grows the reserve file to at least `to` bytes. Returns `false` only if the disk is full. Other failures, such as
     /// a file system without preallocation, return `true`.
     fn grow(&self, token: &Path, to: u64) -> bool {
-        let mut length = self.length();
+        let mut length = self.allocated_length();
         if length >= to || !self.path.exists() && !has_space_for_reserve(token) {
             return true;
         }
@@ -138,12 +145,12 @@ impl Store {
         }
         // Every login asks, so a full reserve costs only one system call.
         let reserve = self.connector.disk_reserve();
-        if reserve.length() >= RESERVE_SIZE {
+        if reserve.allocated_length() >= RESERVE_SIZE {
             return true;
         }
         // The free space that the file system reports is of no use beyond a quota, at which refilling fails.
         let is_disk_full = !self.refill_disk_reserve();
-        reserve.length() >= SUFFICIENT_RESERVE
+        reserve.allocated_length() >= SUFFICIENT_RESERVE
             || !is_disk_full
                 && free_disk_space(self.connector.resolved_path()).is_none_or(|free| free >= RESERVE_SIZE)
     }

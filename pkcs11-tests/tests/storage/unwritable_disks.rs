@@ -352,6 +352,32 @@ fn role_full_disk() {
 }
 
 #[test]
+fn sparse_copy_of_the_reserve_is_allocated_again() {
+    run_in_mount_namespace("role_sparse_reserve");
+}
+
+#[test]
+#[ignore = "runs in a namespace of its own"]
+fn role_sparse_reserve() {
+    let disk = tempfile::tempdir().expect("temporary directory");
+    mount(&["-t", "tmpfs", "-o", "size=16m", "tmpfs"], disk.path());
+    let fixture = DiskFixture::new(disk.path(), &[]);
+    let reserve = std::fs::File::create(disk.path().join("token.db-reserve")).expect("reserve");
+    reserve.set_len(1 << 20).expect("a sparse file");
+    let login = |pin: &str| {
+        let mut client = Role::start(&fixture.config(), "role_client");
+        let result = client.request(&format!("login {pin}"));
+        client.finish();
+        result
+    };
+    let pin = std::str::from_utf8(PIN).expect("text");
+    assert_eq!(login(pin), CKR_OK_TEXT);
+    fill_disk(disk.path());
+    assert_eq!(login("a-wrong-one"), format_code(CKR_PIN_INCORRECT));
+    assert_eq!(login(pin), CKR_OK_TEXT);
+}
+
+#[test]
 fn correct_password_is_accepted_only_if_a_wrong_one_would_be_counted() {
     run_in_mount_namespace("role_short_reserve");
 }
