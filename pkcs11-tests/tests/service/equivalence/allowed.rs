@@ -81,11 +81,13 @@ pub fn find_tolerated_difference(
         && local == "CKR_OPERATION_NOT_INITIALIZED"
         && ["CKR_OK", "CKR_PIN_INCORRECT"].contains(&remote);
     let has_nothing_to_authenticate = is_context_login && remote == "CKR_OPERATION_NOT_INITIALIZED";
+    let operations = &model.sessions.get(step.get("session"))?.operations;
     // A dual-function call that lacks one operation, and whose other operation has lost its key, has two faults.
-    let skips_key_check = is_dual && KEY_ERRORS.contains(&local) && remote == "CKR_OPERATION_NOT_INITIALIZED";
-    let operations = model.sessions.get(step.get("session"))?.operations.iter();
+    let lacks_operation = is_dual && purposes.iter().any(|purpose| !operations.contains_key(purpose));
+    let skips_key_check =
+        lacks_operation && KEY_ERRORS.contains(&local) && remote == "CKR_OPERATION_NOT_INITIALIZED";
     let concerned =
-        operations.filter(|(purpose, _)| is_context_login || is_saving || purposes.contains(purpose));
+        operations.iter().filter(|(purpose, _)| is_context_login || is_saving || purposes.contains(purpose));
     let mut possible_losses = concerned.flat_map(|(_, operation)| possible_losses(operation));
     possible_losses
         .find(|(row, codes)| {
