@@ -4,6 +4,7 @@
 
 use crate::fault_proxy::{FaultProxies, KillTrigger};
 use crate::links::{self, PeerLinks};
+use crate::wait::{poll_until_some, wait_until};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -246,10 +247,13 @@ impl Etcd {
         self.wait_until_all_healthy();
     }
 
-    /// Returns etcd's current revision.
+    /// Returns etcd's current revision. Waits for the end of an election.
     pub fn revision(&self) -> i64 {
-        let printed = self.etcdctl(&["get", "strongroom/", "--write-out=fields"]).stdout;
-        let printed = String::from_utf8(printed).expect("text");
+        let mut command = self.command(&["get", "strongroom/", "--write-out=fields"], true);
+        let ran = poll_until_some("etcd reports its revision", || {
+            Some(command.output().expect("etcdctl")).filter(|ran| ran.status.success())
+        });
+        let printed = String::from_utf8(ran.stdout).expect("text");
         let revision = printed.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
         revision.expect("a revision").parse().expect("a number")
     }
@@ -284,9 +288,10 @@ impl Etcd {
     /// compacted it.
     pub fn compact(&self) {
         let mut command = self.command(&["compaction", &self.revision().to_string()], true);
-        let ran = command.output().expect("etcdctl");
-        let printed = String::from_utf8_lossy(&ran.stderr);
-        assert!(ran.status.success() || printed.contains("has been compacted"), "{printed}");
+        wait_until("etcd has compacted its history", || {
+            let ran = command.output().expect("etcdctl");
+            ran.status.success() || String::from_utf8_lossy(&ran.stderr).contains("has been compacted")
+        });
     }
 
     /// Defragments the members one by one. Given several, etcdctl logs in at one, whose token the next may not know yet.
