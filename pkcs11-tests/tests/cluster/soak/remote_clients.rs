@@ -133,11 +133,15 @@ impl Soak<'_> {
         self.cluster.hosts.proxies[host].cut();
         self.remove(host);
         let removed = &self.cluster.services[host];
+        // The program may leave sooner, because the host is stale. But it is trusted until both others have signed.
+        wait_until("a new process follows the member list without the host", || {
+            self.find_status_row(&removed.address).is_none_or(|row| row.contains("not a member"))
+        });
         wait_until("the program leaves the removed host", || !removed.has_login());
         // This client's file still lists the removed host.
         let module = load_client_module(&self.updated_client);
         module.user();
-        assert!(!removed.has_login());
+        assert!(!removed.has_login(), "{:?}", removed.connections());
         assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
     }
 
@@ -146,12 +150,15 @@ impl Soak<'_> {
         self.cluster.rebuild_host(host, &self.names[host]);
         let address = &self.cluster.services[host].address;
         wait_until("the other client finds the new host", || {
-            let status = strongroom(&self.updated_client, &["serve", "status"]).run().stdout;
-            String::from_utf8_lossy(&status)
-                .lines()
-                .any(|row| row.contains(address) && row.contains("answers"))
+            self.find_status_row(address).is_some_and(|row| row.contains("answers"))
         });
         run_for_json(&self.updated_client, &["enroll", "--update"]);
+    }
+
+    /// Returns what a new process of the updated client reports about an address.
+    fn find_status_row(&self, address: &str) -> Option<String> {
+        let status = strongroom(&self.updated_client, &["serve", "status"]).run().stdout;
+        String::from_utf8_lossy(&status).lines().find(|row| row.contains(address)).map(str::to_owned)
     }
 }
 
