@@ -351,6 +351,13 @@ fn role_full_disk() {
     }
 }
 
+fn log_in_from_new_process(config: &Path, pin: &str) -> String {
+    let mut client = Role::start(config, "role_client");
+    let result = client.request(&format!("login {pin}"));
+    client.finish();
+    result
+}
+
 #[test]
 fn sparse_copy_of_the_reserve_is_allocated_again() {
     run_in_mount_namespace("role_sparse_reserve");
@@ -364,12 +371,7 @@ fn role_sparse_reserve() {
     let fixture = DiskFixture::new(disk.path(), &[]);
     let reserve = std::fs::File::create(disk.path().join("token.db-reserve")).expect("reserve");
     reserve.set_len(1 << 20).expect("a sparse file");
-    let login = |pin: &str| {
-        let mut client = Role::start(&fixture.config(), "role_client");
-        let result = client.request(&format!("login {pin}"));
-        client.finish();
-        result
-    };
+    let login = |pin| log_in_from_new_process(&fixture.config(), pin);
     let pin = std::str::from_utf8(PIN).expect("text");
     assert_eq!(login(pin), CKR_OK_TEXT);
     fill_disk(disk.path());
@@ -394,9 +396,7 @@ fn role_short_reserve() {
         let copy = disk.path().join("token");
         Command::new("cp").arg("-a").arg(original.path()).arg(&copy).expect_success();
         fill_disk_leaving(disk.path(), free_bytes);
-        let mut client = Role::start(&copy.join("config.toml"), "role_client");
-        let result = client.request(&format!("login {pin}"));
-        client.finish();
+        let result = log_in_from_new_process(&copy.join("config.toml"), pin);
         std::fs::remove_file(disk.path().join("filler")).expect("filler");
         std::fs::remove_dir_all(&copy).expect("remove the copy");
         result
