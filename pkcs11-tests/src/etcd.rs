@@ -4,7 +4,7 @@
 
 use crate::fault_proxy::{FaultProxies, KillTrigger};
 use crate::links::{self, PeerLinks};
-use crate::wait::{poll_until_some, wait_until};
+use crate::wait::poll_until_ok;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -249,10 +249,8 @@ impl Etcd {
 
     /// Returns etcd's current revision. Waits for the end of an election.
     pub fn revision(&self) -> i64 {
-        let mut command = self.command(&["get", "strongroom/", "--write-out=fields"], true);
-        let ran = poll_until_some("etcd reports its revision", || {
-            Some(command.output().expect("etcdctl")).filter(|ran| ran.status.success())
-        });
+        let ran =
+            self.repeat_etcdctl(&["get", "strongroom/", "--write-out=fields"], |ran| ran.status.success());
         let printed = String::from_utf8(ran.stdout).expect("text");
         let revision = printed.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
         revision.expect("a revision").parse().expect("a number")
@@ -284,12 +282,19 @@ impl Etcd {
         run(&mut self.command(args, true))
     }
 
+    /// Runs etcdctl as etcd's root user until its outcome is accepted. A single attempt can fail during an election.
+    fn repeat_etcdctl(&self, args: &[&str], is_accepted: impl Fn(&Output) -> bool) -> Output {
+        let mut command = self.command(args, true);
+        poll_until_ok(&format!("etcdctl {args:?} succeeds"), || {
+            let ran = command.output().expect("etcdctl");
+            if is_accepted(&ran) { Ok(ran) } else { Err(String::from_utf8_lossy(&ran.stderr).into_owned()) }
+        })
+    }
+
     /// Compacts etcd's history up to the current revision. It is not an error if a Strongroom host has already
     /// compacted it.
     pub fn compact(&self) {
-        let mut command = self.command(&["compaction", &self.revision().to_string()], true);
-        wait_until("etcd has compacted its history", || {
-            let ran = command.output().expect("etcdctl");
+        self.repeat_etcdctl(&["compaction", &self.revision().to_string()], |ran| {
             ran.status.success() || String::from_utf8_lossy(&ran.stderr).contains("has been compacted")
         });
     }

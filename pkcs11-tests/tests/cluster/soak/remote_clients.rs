@@ -15,7 +15,7 @@ use pkcs11_tests::fault_proxy::Direction;
 use pkcs11_tests::keys::sign;
 use pkcs11_tests::network::{Host, load_client_module};
 use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
-use pkcs11_tests::wait::{poll_until_some, wait_until};
+use pkcs11_tests::wait::{poll_until_ok, poll_until_some, wait_until};
 use pkcs11_tests::{Module, RW, call};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -134,8 +134,10 @@ impl Soak<'_> {
         self.remove(host);
         let removed = &self.cluster.services[host];
         // The program may leave sooner, because the host is stale. But it is trusted until both others have signed.
-        wait_until("a new process follows the member list without the host", || {
-            self.find_status_row(&removed.address).is_none_or(|row| row.contains("not a member"))
+        self.wait_for_status("a new process follows the member list without the host", |table| {
+            let has_dropped =
+                find_row(table, &removed.address).is_none_or(|row| row.contains("not a member"));
+            has_dropped && table.contains("answers")
         });
         wait_until("the program leaves the removed host", || !removed.has_login());
         // This client's file still lists the removed host.
@@ -149,17 +151,23 @@ impl Soak<'_> {
         self.names[host] = format!("host-{}", self.created.len());
         self.cluster.rebuild_host(host, &self.names[host]);
         let address = &self.cluster.services[host].address;
-        wait_until("the other client finds the new host", || {
-            self.find_status_row(address).is_some_and(|row| row.contains("answers"))
+        self.wait_for_status("the other client finds the new host", |table| {
+            find_row(table, address).is_some_and(|row| row.contains("answers"))
         });
         run_for_json(&self.updated_client, &["enroll", "--update"]);
     }
 
-    /// Returns what a new process of the updated client reports about an address.
-    fn find_status_row(&self, address: &str) -> Option<String> {
-        let status = strongroom(&self.updated_client, &["serve", "status"]).run().stdout;
-        String::from_utf8_lossy(&status).lines().find(|row| row.contains(address)).map(str::to_owned)
+    /// Waits until a new process of the updated client prints the expected table of hosts.
+    fn wait_for_status(&self, what: &str, is_expected: impl Fn(&str) -> bool) {
+        poll_until_ok(what, || {
+            let status = strongroom(&self.updated_client, &["serve", "status"]).run();
+            is_expected(&String::from_utf8_lossy(&status.stdout)).then_some(()).ok_or(format!("{status:?}"))
+        });
     }
+}
+
+fn find_row<'a>(table: &'a str, address: &str) -> Option<&'a str> {
+    table.lines().find(|row| row.contains(address))
 }
 
 /// Returns each kind of event once, in random order.

@@ -66,8 +66,8 @@ pub fn find_tolerated_difference(
     let is_saving = step.function() == "C_GetOperationState";
     let purposes = step.purposes();
     let is_dual = purposes.len() == 2;
-    // Between two messages, or if a dual-function call lacks its other operation, this code does not mean that the
-    // operation has ended. So it may still need its PIN again.
+    // A local CKR_OPERATION_NOT_INITIALIZED can also mean that no message has begun, or that a dual-function call lacks
+    // its other operation. Then the operation has not ended, and may still need its PIN again.
     let lacks_pin =
         (step.function().ends_with("MessageNext") || is_dual) && remote == "CKR_USER_NOT_LOGGED_IN";
     if local == "CKR_OPERATION_NOT_INITIALIZED" && !is_context_login && !lacks_pin {
