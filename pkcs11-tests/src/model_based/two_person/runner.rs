@@ -95,10 +95,8 @@ impl<'a> Runner<'a> {
         } else {
             let place = if signers == Signers::Elsewhere { 1 - slot } else { slot };
             let request = self.request_and_sign(place, &line, &people);
-            // Replicating a user whom the other token has already copies nothing, and so needs no approval.
-            let has_acted =
-                |data: Value| data["done"] != false && (act != Act::ReplicateUser || data["replicated"] != 0);
-            let succeeded = self.try_run(slot, &[], &line).is_some_and(has_acted);
+            let succeeded =
+                self.try_run(slot, &[], &line).is_some_and(|data| self.has_acted(slot, act, &data));
             // An approved request that was not spent would let a later step succeed. Unapproved ones stay.
             if let Some(id) = request.filter(|_| !succeeded) {
                 self.try_run(place, &[], &format!("--user so quorum cancel {id}"));
@@ -113,6 +111,17 @@ impl<'a> Runner<'a> {
             return Err("a command succeeded with too few approvers");
         }
         self.check_changes(slot, act, &counted).map(|()| succeeded)
+    }
+
+    /// Whether a command that exited with 0, and printed this `data`, has done something that needs approval.
+    fn has_acted(&self, slot: Slot, act: Act, data: &Value) -> bool {
+        match act {
+            // A user whom the other token has already is not copied.
+            Act::ReplicateUser => data["replicated"] != 0,
+            // Once the closed key is deleted, its name selects the public keys, which are ordinary.
+            Act::ReplicateKey => !self.facts[slot].keys.is_empty(),
+            _ => data["done"] != false,
+        }
     }
 
     fn check_changes(&mut self, slot: Slot, act: Act, signers: &People) -> CheckResult {

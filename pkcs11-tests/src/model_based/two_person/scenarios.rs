@@ -28,6 +28,12 @@ pub const WITH_A_CLONE: &[Scenario] = &[
             (Attempt(0, RotateKey, Nobody), FAILS),
             (Attempt(0, DeleteKey, Insiders), FAILS),
             (Attempt(0, DeleteKey, Approvers), SUCCEEDS),
+            // The public keys remain, under the same name.
+            (Attempt(0, ReplicateKey, Nobody), FAILS),
+            (Attempt(0, ShareKey, Nobody), FAILS),
+            (Attempt(0, RotateKey, Nobody), FAILS),
+            (Attempt(0, SetKeyApprovers, Nobody), FAILS),
+            (Attempt(0, OpenKey, Nobody), FAILS),
         ],
     ),
     (
