@@ -72,7 +72,7 @@ pub struct History {
     pub compromised: BTreeSet<String>,
     /// True if the key is allowed to have no active version: the owner deleted it, or a command reported its absence.
     pub may_lack_active: bool,
-    /// The versions that were suspended at the last check.
+    /// The versions that were suspended when they were last seen. A restore keeps that, and does not report it.
     suspended: BTreeSet<String>,
     /// The output of all commands since the last check.
     pub output: String,
@@ -103,7 +103,8 @@ impl History {
             format!("the active version is suspended, and the output does not say so: {state}")
         })?;
         let suspended = state.versions.iter().filter(|version| version.suspended);
-        self.suspended = suspended.map(|version| version.id.clone()).collect();
+        self.suspended.retain(|id| state.version(id).is_none());
+        self.suspended.extend(suspended.map(|version| version.id.clone()));
 
         check_active(state)?;
         check_public_objects(state)?;

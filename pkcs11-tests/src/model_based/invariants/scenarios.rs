@@ -38,6 +38,11 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     ("the active version is deleted", Pair, &[BeginRotation, FinishRotation, DeleteActive]),
     ("a backup from before --retire-now", Pair, &[RetireNow, Restore(Token, First)]),
+    (
+        "a version that a restore suspended is deleted, and restored again",
+        SharedWithKms,
+        &[RetireNow, Restore(Token, First), DeleteActive, Restore(Token, First)],
+    ),
     ("KMS and a rotation that is given up", SharedWithKms, &[BeginRotation, AbortRotation]),
     ("a clone after a rotation", Pair, &[BeginRotation, ImportCertificate, Replicate]),
     (
