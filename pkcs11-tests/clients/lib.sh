@@ -130,7 +130,8 @@ play() { # play FILE: commands of a page as they stand there. The machine's grou
         usermod() { :; }
         export -f usermod
         export PATH=$(dirname "$strongroom"):$PATH STRONGROOM_OFFICER_PASSWORD=$so_pin STRONGROOM_PASSWORD=$pin
-        bash -euxc '. "$0"' "$1"
+        # Longer than any timeout on a page.
+        timeout --verbose 15m bash -euxc '. "$0"' "$1"
     )
 }
 
