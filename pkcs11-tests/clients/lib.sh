@@ -130,8 +130,10 @@ play() { # play FILE: commands of a page as they stand there. The machine's grou
         usermod() { :; }
         export -f usermod
         export PATH=$(dirname "$strongroom"):$PATH STRONGROOM_OFFICER_PASSWORD=$so_pin STRONGROOM_PASSWORD=$pin
-        # Longer than any timeout on a page.
-        timeout --verbose 15m bash -euxc '. "$0"' "$1"
+        # Longer than any timeout on a page. `timeout` starts a process group, which signals to ours do not reach.
+        timeout --verbose 15m bash -euxc '. "$0"' "$1" <&0 &
+        trap 'kill $!' HUP INT TERM
+        wait $!
     )
 }
 
