@@ -28,6 +28,7 @@ step "the application signs with the same key" sign_again
 
 fails "doctor says how to give an old token a private directory" "From the chart of 0.4.0" kubectl exec strongroom-0 -- strongroom doctor
 step "the page discards that volume" play_block "Replace a lost volume" 1
+step "the new pod exists" eventually kubectl get pod strongroom-0
 step "the pod joins again" play_block "Replace a lost volume" 2
 step "doctor now finds no problem" eventually kubectl exec strongroom-0 -- strongroom doctor
 check_no_crash
