@@ -34,7 +34,7 @@ spec:
       type: RuntimeDefault
   initContainers:
     - name: library
-      image: registry.example/strongroom:0.6.0
+      image: registry.example/strongroom:0.7.0
       args: [install-library, --prefix, /strongroom]
       securityContext: &restricted
         allowPrivilegeEscalation: false

@@ -2,6 +2,6 @@ apiVersion: v2
 name: strongroom
 description: A Strongroom cluster, which is a replicated software HSM with a PKCS#11 interface
 type: application
-version: 0.6.0
-appVersion: 0.6.0
+version: 0.7.0
+appVersion: 0.7.0
 kubeVersion: ">=1.27.0-0"

@@ -3,7 +3,7 @@
 image:
   # Required: where you have pushed the image that `ci/package` builds.
   repository: ""
-  # Default: the chart's appVersion. To pin the image, append its digest: 0.6.0@sha256:…
+  # Default: the chart's appVersion. To pin the image, append its digest: 0.7.0@sha256:…
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
