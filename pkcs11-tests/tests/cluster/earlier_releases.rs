@@ -15,9 +15,12 @@ struct Release {
     can_drain: bool,
 }
 
-/// The releases with a managed etcd: 0.5.0 and 0.4.0.
-const RELEASES: [Release; 2] =
-    [Release { commit: "45dcdc83", can_drain: true }, Release { commit: "656116e", can_drain: false }];
+/// The releases with a managed etcd: 0.6.0, 0.5.0 and 0.4.0.
+const RELEASES: [Release; 3] = [
+    Release { commit: "cd7c3b5b", can_drain: true },
+    Release { commit: "45dcdc83", can_drain: true },
+    Release { commit: "656116e", can_drain: false },
+];
 
 impl Release {
     fn program(&self) -> PathBuf {

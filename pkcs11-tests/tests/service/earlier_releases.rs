@@ -21,6 +21,7 @@ enum Build {
     Release0_3,
     Release0_4,
     Release0_5,
+    Release0_6,
     Current,
 }
 use Build::*;
@@ -32,6 +33,7 @@ impl Build {
             Release0_3 => earlier_release("02bb76b"),
             Release0_4 => earlier_release("656116e"),
             Release0_5 => earlier_release("45dcdc83"),
+            Release0_6 => earlier_release("cd7c3b5b"),
             Current => return (tool_path().canonicalize().expect("the command"), module_path()),
         };
         (directory.join("strongroom"), directory.join("libstrongroom.so"))
@@ -238,6 +240,12 @@ fn client_of_0_5_0_works_with_the_current_service() {
 
 #[test]
 #[ignore = "needs TEST_EARLIER_RELEASES"]
+fn client_of_0_6_0_works_with_the_current_service() {
+    check_client_at_service(Release0_6, Current);
+}
+
+#[test]
+#[ignore = "needs TEST_EARLIER_RELEASES"]
 fn current_client_works_with_the_service_of_0_3_0() {
     check_client_at_service(Current, Release0_3);
 }
@@ -254,11 +262,17 @@ fn current_client_works_with_the_service_of_0_5_0() {
     check_client_at_service(Current, Release0_5);
 }
 
+#[test]
+#[ignore = "needs TEST_EARLIER_RELEASES"]
+fn current_client_works_with_the_service_of_0_6_0() {
+    check_client_at_service(Current, Release0_6);
+}
+
 /// Session copies of token keys are among them only from 0.5.0 on: a service cannot trust what 0.4.0 has sealed of those.
 #[test]
 #[ignore = "needs TEST_EARLIER_RELEASES"]
 fn running_program_keeps_its_login_and_session_keys_through_an_upgrade_of_the_service() {
-    for release in [Release0_3, Release0_4, Release0_5] {
+    for release in [Release0_3, Release0_4, Release0_5, Release0_6] {
         for transport in 0..2 {
             let mut host = Host::start(release);
             let module = release.load(&host.configure_clients(release, release)[transport]);
@@ -304,8 +318,8 @@ fn closed_keys_and_revocations_of_0_4_0_outlive_the_upgrade() {
         run(Release0_4, line);
     }
     let [_, client] = host.configure_clients(Release0_4, Release0_4);
-    let pairs = [Release0_4, Release0_5].map(|release| [(release, Current), (Current, release)]).concat();
-    for service in [Release0_4, Release0_5, Current] {
+    let pairs = [Release0_4, Release0_5, Release0_6].map(|release| [(release, Current), (Current, release)]).concat();
+    for service in [Release0_4, Release0_5, Release0_6, Current] {
         host.restart(service);
         for &(requester, approver) in &pairs {
             let request =
