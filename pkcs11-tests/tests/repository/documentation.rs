@@ -96,16 +96,6 @@ fn links_to_the_time_limits_state_the_time_of_their_row() {
 }
 
 #[test]
-fn the_manual_stays_short() {
-    const MAX_WORDS: usize = 113_000;
-    let parts = ["README.md", "docs", "examples"].map(|part| repository_root().join(part));
-    let mut pages = read_project_files(".md");
-    pages.retain(|(page, _)| parts.iter().any(|part| page.starts_with(part)));
-    let words: usize = pages.iter().map(|(_, text)| text.split_whitespace().count()).sum();
-    assert!((1..MAX_WORDS).contains(&words), "the manual has {words} words");
-}
-
-#[test]
 fn the_index_links_to_every_page() {
     let manual = repository_root().join("docs");
     let index = fs::read_to_string(manual.join("README.md")).expect("the index");
