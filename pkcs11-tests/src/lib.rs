@@ -282,7 +282,7 @@ pub const ALLOW_SWITCHES: [&str; 12] = [
     "unwrap_wrapping_keys",
 ];
 
-/// The options that `joined_keys` and `loosening` include. Releases before 0.6.0 reject their names.
+/// The options that `joined_keys` includes. Releases before 0.6.0 reject their names.
 pub const NARROW_SWITCHES: [&str; 2] = ["keys_as_data", "short_derived_keys"];
 
 /// Relaxes the named key protection rules in a configuration file from [`cheap_config`], by appending a `[slot.allow]`

@@ -23,10 +23,14 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 
 /// The first of two slots reserved for the tests that log in as security officer. Each of those tests needs its own
 /// token.
-const FIRST_OFFICER_SLOT: usize = ALLOW_SWITCHES.len() + NARROW_SWITCHES.len() + 1;
+const FIRST_OFFICER_SLOT: usize = ALLOW_SWITCHES.len() + NARROW_SWITCHES.len() + 2;
 
+/// Some attacks need both of these switches.
+const LOOSENING_AND_KEYS_AS_DATA: &str = "loosening keys_as_data";
+
+/// Returns the switches of the slots after the first, separated by spaces.
 fn switches() -> impl Iterator<Item = &'static str> {
-    ALLOW_SWITCHES.into_iter().chain(NARROW_SWITCHES)
+    ALLOW_SWITCHES.into_iter().chain(NARROW_SWITCHES).chain([LOOSENING_AND_KEYS_AS_DATA])
 }
 
 struct AttackFixture {
@@ -44,8 +48,9 @@ fn attack_fixture() -> &'static AttackFixture {
         for slot in 0..=FIRST_OFFICER_SLOT + 1 {
             text += &format!("[[slot]]\nid = {slot}\npath = \"{slot}.db\"\n");
             text += "[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
-            if let Some(switch) = slot.checked_sub(1).and_then(|index| switches().nth(index)) {
-                text += &format!("[slot.allow]\n{switch} = true\n");
+            if let Some(names) = slot.checked_sub(1).and_then(|index| switches().nth(index)) {
+                text += "[slot.allow]\n";
+                text.extend(names.split(' ').map(|switch| format!("{switch} = true\n")));
             }
         }
         std::fs::write(&config, text).expect("configuration");

@@ -167,8 +167,10 @@ impl AllowedSwitches {
     /// Whether a switch is on, or is included in one that is.
     pub const fn has(self, switch: AllowSwitch) -> bool {
         match switch {
-            // Configurations that are older than these two switches have the wider ones.
-            AllowSwitch::KeysAsData | AllowSwitch::ShortDerivedKeys => {
+            // `keys_as_data` reveals non-extractable keys, so only a switch that does so by itself includes it.
+            AllowSwitch::KeysAsData => self.is_set(switch) || self.is_set(AllowSwitch::JoinedKeys),
+            // Configurations that are older than this switch have the wider ones.
+            AllowSwitch::ShortDerivedKeys => {
                 self.is_set(switch)
                     || self.is_set(AllowSwitch::JoinedKeys)
                     || self.is_set(AllowSwitch::Loosening)

@@ -1,7 +1,7 @@
 //! Key separation attacks: a wrapping or derivation key has a second usage, whose MACs, raw signatures or derivations
 //! reveal the keys that it protects.
 
-use super::{AttackSession, assert_blocked_unless_allowed};
+use super::{AttackSession, LOOSENING_AND_KEYS_AS_DATA, assert_blocked_unless_allowed};
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::CLOUDHSM_AES_GCM;
 pub use pkcs11_tests::derivation::HKDF;
@@ -290,7 +290,7 @@ fn signing_with_intermediate_key_is_blocked() {
         sp800_108(CKM_SP800_108_FEEDBACK_KDF, CKM_SHA256_HMAC, &fields, b"")
     };
     for first in [by_ike as fn(_) -> _, by_kdf] {
-        assert_blocked_unless_allowed("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
+        assert_blocked_unless_allowed(LOOSENING_AND_KEYS_AS_DATA, CKR_TEMPLATE_INCONSISTENT, |at| {
             let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
             let salt = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
             let salt = [&salt[..], &[bytes(CKA_VALUE, &[0; 32]), yes(CKA_DERIVE)]].concat();
@@ -328,7 +328,8 @@ fn reproducing_ike_key_shortening_is_blocked() {
         at.assert_key_recovered(target, &at.sign(mechanism(CKM_AES_CMAC), between, b"text\x01")?);
         Ok(())
     };
-    assert_blocked_unless_allowed("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, attack);
+    assert_blocked_unless_allowed(LOOSENING_AND_KEYS_AS_DATA, CKR_KEY_FUNCTION_NOT_PERMITTED, attack);
+    assert_eq!(attack(&AttackSession::with_switch("loosening")), Err(CKR_KEY_FUNCTION_NOT_PERMITTED));
     assert_eq!(attack(&AttackSession::with_switch("keys_as_data")), Err(CKR_TEMPLATE_INCONSISTENT));
 }
 
@@ -336,7 +337,7 @@ fn reproducing_ike_key_shortening_is_blocked() {
 /// further derivation, the shorter one with a guessed byte appended. Equal results confirm the guess.
 #[test]
 fn guessing_bytes_via_longer_derived_key_is_blocked() {
-    assert_blocked_unless_allowed("loosening", CKR_KEY_SIZE_RANGE, |at| {
+    assert_blocked_unless_allowed(LOOSENING_AND_KEYS_AS_DATA, CKR_KEY_SIZE_RANGE, |at| {
         let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
         let stream = || kdf(CKM_HKDF_DERIVE, b"text");
         let derive = |by, from, length, more: &[Attribute]| {
@@ -405,7 +406,7 @@ fn leaking_key_via_derivation_parameter_is_blocked() {
     let own = |at: &AttackSession| {
         at.generate_secret_with_usages(&[CKA_DERIVE], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)])
     };
-    assert_blocked_unless_allowed("loosening", CKR_KEY_SIZE_RANGE, |at| {
+    assert_blocked_unless_allowed(LOOSENING_AND_KEYS_AS_DATA, CKR_KEY_SIZE_RANGE, |at| {
         let target = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
         let short = [number(CKA_KEY_TYPE, CKK_GENERIC_SECRET), number(CKA_VALUE_LEN, 1)];
         at.module

@@ -91,7 +91,11 @@ fn a_hidden_key_of_any_length_is_data_only_under_a_switch() {
         };
         for hidden in [[yes(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)], [no(CKA_SENSITIVE), no(CKA_EXTRACTABLE)]] {
             assert_eq!(results(AttackSession::strict(), &hidden), [Err(CKR_KEY_FUNCTION_NOT_PERMITTED); 16]);
-            for switch in ["keys_as_data", "joined_keys", "loosening"] {
+            assert_eq!(
+                results(AttackSession::with_switch("loosening"), &hidden),
+                [Err(CKR_KEY_FUNCTION_NOT_PERMITTED); 16]
+            );
+            for switch in ["keys_as_data", "joined_keys"] {
                 assert_eq!(results(AttackSession::with_switch(switch), &hidden), [Ok(()); 16], "{switch}");
             }
         }
