@@ -331,6 +331,20 @@ fn replication_does_not_leave_a_clone_without_an_active_version() {
 }
 
 #[test]
+fn routine_rotations_at_one_site_do_not_revive_what_the_other_retired_as_stolen() {
+    for (stolen_at, routine_at) in [("far", "strongroom"), ("strongroom", "far")] {
+        let script = format!(
+            "clone; {stolen_at} key rotate web --retire-now
+             for _ in 1 2; do {routine_at} key rotate web; {routine_at} key rotate web --finish; done
+             {routine_at} crypto sign web.v1 root.crt --out before
+             replicate web || true
+             if far crypto sign web.v1 root.crt --out after; then exit 1; fi"
+        );
+        assert_contains(&run_script(&create_token_with_ca(), &script), "retired");
+    }
+}
+
+#[test]
 fn a_clone_that_has_deleted_its_active_version_receives_it_as_retired() {
     run_script(
         &create_token_with_ca(),

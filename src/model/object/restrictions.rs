@@ -144,13 +144,32 @@ impl RestrictionTarget {
     }
 }
 
-/// The record of which key version a rotation made active. If two records conflict, the higher version number wins,
-/// then the greater ID.
+/// The record of which key version a rotation made active.
+#[derive(Clone, Copy)]
 struct ActiveVersionRecord {
     number: u64,
     version: RawId,
     /// Key versions with a lower number than this have no grace period: they can no longer sign, encrypt or wrap.
     ended_below: u64,
+}
+
+impl ActiveVersionRecord {
+    fn parse(value: &[u8]) -> Option<ActiveVersionRecord> {
+        let (number, rest) = value.split_first_chunk()?;
+        let (version, ended_below) = rest.split_first_chunk()?;
+        Some(ActiveVersionRecord {
+            number: u64::from_be_bytes(*number),
+            version: *version,
+            ended_below: u64::from_be_bytes(ended_below.try_into().ok()?),
+        })
+    }
+
+    /// Resolves a conflict between two rotations. The higher version number becomes active, then the greater ID. A
+    /// version that either rotation has ended stays ended, because it may have been stolen.
+    fn merge(self, other: ActiveVersionRecord) -> ActiveVersionRecord {
+        let winner = if (self.number, self.version) > (other.number, other.version) { self } else { other };
+        ActiveVersionRecord { ended_below: self.ended_below.max(other.ended_below), ..winner }
+    }
 }
 
 /// One entry of the restrictions CRDT: a value for a restriction, its author (see [`StatementAuthor::id_for`]), and a
@@ -381,11 +400,9 @@ impl Restrictions {
     /// Returns the record that binds this version. It differs from the others' if they have another owner.
     fn active_record_for(&self, version: RawId) -> Option<ActiveVersionRecord> {
         let subject = RestrictionTarget { kind: CKA_STRONGROOM_VERSION, user: WILDCARD_ID, version };
-        let recorded = self.strictest_value(StricterValue::Greater, subject)?;
-        let (number, rest) = recorded.split_first_chunk()?;
-        let (version, ended_below) = rest.split_first_chunk()?;
-        let [number, ended_below] = [*number, ended_below.try_into().ok()?].map(u64::from_be_bytes);
-        Some(ActiveVersionRecord { number, version: *version, ended_below })
+        self.statements_for(subject)
+            .filter_map(|one| ActiveVersionRecord::parse(&one.value))
+            .reduce(ActiveVersionRecord::merge)
     }
 
     /// Returns the ID of the version that the latest rotation activated.

@@ -141,6 +141,28 @@ fn concurrent_rotations_leave_one_active_version() {
     assert_eq!(states, [(true, false), (true, false), (false, true)]);
 }
 
+#[test]
+fn version_that_was_retired_as_stolen_stays_stopped_if_a_routine_rotation_wins() {
+    let mut stolen = Restrictions::default();
+    stolen.rotate_immediately(author(1), ActiveVersion { number: 2, id: VERSION_IDS[1] }, true);
+    let can_encrypt = |restrictions: &Restrictions| {
+        let mut old = version::retire_with_grace_period(&key(&Restrictions::default(), 1), *b"29990101");
+        restrictions.apply(&mut old, VERSION_IDS[0]);
+        old.flag(CKA_ENCRYPT)
+    };
+    // The routine rotation wins by its greater ID, and then by its higher number.
+    for number in [2, 3] {
+        let mut routine = Restrictions::default();
+        routine.finish_rotation(author(2), ActiveVersion { number, id: VERSION_IDS[2] });
+        assert!(can_encrypt(&routine));
+        let mut both = merge_and_assert_commutative(&stolen, &routine);
+        assert_eq!(both.active_version_id(), Some(VERSION_IDS[2]));
+        assert!(!can_encrypt(&both), "{number}");
+        both.finish_rotation(author(2), ActiveVersion { number: 4, id: [4; 16] });
+        assert!(!can_encrypt(&both), "{number}, after another rotation");
+    }
+}
+
 proptest! {
     #[test]
     fn undoing_relaxations_leaves_the_stricter_state_of_each_version(
