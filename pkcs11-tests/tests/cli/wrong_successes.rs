@@ -22,6 +22,30 @@ fn pruning_keeps_the_backups_that_the_schedule_keeps() {
     assert_contains(&fixture.expect_failure(1, &["backup", "prune", "--folder", "typo"]), "no directory");
 }
 
+#[test]
+fn repeated_schedule_keeps_the_omitted_options_and_replaces_the_recipients() {
+    let fixture = CliFixture::new();
+    let [first, second] = ["a.key", "b.key"].map(|file| {
+        fixture
+            .run_shell(&format!("strongroom backup recovery-key generate --out {file} | head -1"))
+            .trim()
+            .to_owned()
+    });
+    let schedule = |options: &str| {
+        fixture.run_shell(&format!("strongroom backup schedule {options}"));
+        fixture.json(&["backup", "schedule", "show"])
+    };
+    let mut expected = schedule(&format!("--recipient {first} --keep-days 365 --every 6h --folder nas"));
+    assert_eq!(expected["keep_days"], 365);
+    expected["recipients"][0] = second.clone().into();
+    assert_eq!(schedule(&format!("--recipient {second}")), expected);
+    expected["keep_days"] = 30.into();
+    assert_eq!(schedule(&format!("--recipient {second} --keep-days 30")), expected);
+    schedule("off");
+    let fresh = schedule(&format!("--recipient {first}"));
+    assert_eq!([&fresh["keep_days"], &fresh["every_hours"]], [90, 24]);
+}
+
 /// Creates a constrained root in `root.key` and `root.crt`, and imports both as `root` with the ID 07.
 fn fixture_with_root() -> CliFixture {
     let fixture = CliFixture::new();

@@ -18,6 +18,7 @@ use strongroom_daemon::systemd::{
 use strongroom_token::backup::{BackupSchedule, DEFAULT_KEEP_DAYS, KEEP_DAYS_RANGE};
 
 const HOUR: Duration = Duration::from_secs(3600);
+const DEFAULT_INTERVAL_HOURS: u32 = 24;
 const MAX_INTERVAL_HOURS: u32 = 31 * 24;
 const UNIT_NAME: &str = "strongroom-backup";
 
@@ -26,16 +27,20 @@ const UNIT_NAME: &str = "strongroom-backup";
 pub(crate) struct ScheduleArgs {
     #[command(subcommand)]
     command: Option<ScheduleCommand>,
-    /// The interval between backups: 1h to 31days, in whole hours.
-    #[arg(long, value_parser = hours, default_value = "24h")]
-    every: u32,
-    /// How long backups are kept, in days.
-    #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = build_keep_days_parser())]
-    keep_days: u32,
-    /// The destination directory [default: `backups` beside the token's file].
+    #[arg(long, value_parser = hours, help = format!(
+        "The interval between backups: 1h to 31days, in whole hours [default: as scheduled, or {DEFAULT_INTERVAL_HOURS}h]"
+    ))]
+    every: Option<u32>,
+    #[arg(long, value_parser = build_keep_days_parser(), help = format!(
+        "How long backups are kept: {} to {} days [default: as scheduled, or {DEFAULT_KEEP_DAYS}]",
+        KEEP_DAYS_RANGE.start(),
+        KEEP_DAYS_RANGE.end()
+    ))]
+    keep_days: Option<u32>,
+    /// The destination directory [default: as scheduled, or `backups` beside the token's file].
     #[arg(long)]
     folder: Option<PathBuf>,
-    /// A recovery public key to encrypt the backups for. May be repeated.
+    /// A recovery public key to encrypt the backups for. May be repeated. These replace the scheduled ones.
     #[arg(long, value_name = "PUBLIC KEY", required = true)]
     recipient: Vec<String>,
     /// Write the systemd units to this directory [default: print them].
@@ -110,15 +115,17 @@ impl ScheduleArgs {
         let recipients = parse_recovery_keys(&self.recipient)?.iter().map(ToString::to_string).collect();
         let officer = context.log_in_officer(false)?;
         let token = context.require_ready_token()?;
-        let folder = match &self.folder {
-            Some(folder) => folder.clone(),
-            None => token.path().with_file_name("backups"),
-        };
+        // An omitted option keeps its value, because a shorter retention deletes backups. A schedule that cannot be
+        // decoded must still be replaceable.
+        let present = token.backup_schedule().ok().flatten();
+        let every_hours =
+            self.every.or(present.as_ref().map(|old| old.every_hours)).unwrap_or(DEFAULT_INTERVAL_HOURS);
+        let keep_days = self.keep_days.or(present.map(|old| old.keep_days)).unwrap_or(DEFAULT_KEEP_DAYS);
+        let folder = backup_directory(token, self.folder.as_deref());
         // Store an absolute path, because the scheduled job runs in a different working directory.
         let absolute = std::path::absolute(&folder);
         let folder = absolute.map_err(|e| failure!("{}: {e}.", folder.display()))?;
-        let schedule =
-            BackupSchedule { every_hours: self.every, keep_days: self.keep_days, folder, recipients };
+        let schedule = BackupSchedule { every_hours, keep_days, folder, recipients };
         let folders = format_token_directories(context.config()?, "")?;
         let command = UnitCommand::without_login(context, &["backup", "create", "--scheduled"])?;
         let account = format_user_line(token.path())? + &format_seal_credential_lines(&[context.slot()?]);
@@ -126,13 +133,11 @@ impl ScheduleArgs {
         let start = format_exec_start(command.words());
         let name =
             self.systemd.as_deref().map_or(UNIT_NAME.to_owned(), |folder| choose_unit_name(folder, &start));
-        let units = render_units(&name, self.every, &start, &account, &folders);
+        let units = render_units(&name, every_hours, &start, &account, &folders);
         let mut message = format!(
-            "Scheduled a backup every {} hours into {}, kept for {} days. The schedule is stored in the token, \
-             but backups run only if you install a timer.\n",
-            self.every,
-            schedule.folder.display(),
-            self.keep_days
+            "Scheduled a backup every {every_hours} hours into {}, kept for {keep_days} days. The schedule is \
+             stored in the token, but backups run only if you install a timer.\n",
+            schedule.folder.display()
         );
         match &self.systemd {
             Some(folder) => write_units(folder, &name, &units, &mut message)?,
@@ -140,7 +145,7 @@ impl ScheduleArgs {
                 let _ = write!(message, "\n# {name}\n{text}");
             }),
         }
-        if let Some(line) = format_crontab_line(self.every, command.words()) {
+        if let Some(line) = format_crontab_line(every_hours, command.words()) {
             let _ = write!(message, "\n# or in a crontab\n{line}\n");
         }
         Ok(Output::message(message, schedule))
