@@ -5,13 +5,13 @@
 
 use crate::support::{A, C, TestCluster};
 use pkcs11_tests::cli::{self, RunCommand};
-use pkcs11_tests::model_based::commands::Command;
+use pkcs11_tests::model_based::commands::{Command, KeyTarget, VersionSelector};
 use pkcs11_tests::model_based::driver::{ModelDriver, PROPAGATION_DELAY};
 use pkcs11_tests::model_based::environment::{
     EnvironmentVariables, PASSWORD_VARIABLES, TestEnvironment, format_date,
 };
 use pkcs11_tests::model_based::invariants::program::{self, Program};
-use pkcs11_tests::model_based::model::{AUDITOR, Day, Model, TokenRelation, USERS};
+use pkcs11_tests::model_based::model::{AUDITOR, Day, Model, SIGNING_KEY_NAME, TokenRelation, USERS};
 use pkcs11_tests::model_based::rules::Rule;
 use pkcs11_tests::model_based::search::{self, search};
 use pkcs11_tests::model_based::user;
@@ -143,11 +143,16 @@ impl TestEnvironment for HostPair {
         if relation != TokenRelation::Connected {
             return;
         }
-        poll_until_some("all hosts have the change", || {
-            let output = self.hosts.strongroom(A, &["cluster", "status", "--json"], "");
+        // A host compares its own digest with those that the others have published, which may predate their last
+        // change. So each host that makes changes is asked.
+        let sees_no_difference = |host| {
+            let output = self.hosts.strongroom(host, &["cluster", "status", "--json"], "");
             let output: serde_json::Value = serde_json::from_str(&output).expect("JSON");
             let same = |row: &serde_json::Value| row["same_digest"] == true && row["pending"] == 0;
-            output["data"]["members"].as_array().expect("rows").iter().all(same).then_some(())
+            output["data"]["members"].as_array().expect("rows").iter().all(same)
+        };
+        poll_until_some("all hosts have the change", || {
+            [A, C].into_iter().all(sees_no_difference).then_some(())
         });
     }
 
@@ -200,7 +205,34 @@ fn key_changes_take_effect_on_all_hosts() {
             panic!("{rule:?}: {wrong}\n{}", fixture.script());
         }
     }
+    check_transfer_at_a_slow_host(&mut fixture, model(&[]));
     search(vec![fixture], &model(&[]), 6);
+}
+
+/// A command at slot 1 ends before its change has left that host. On a slow link, the change is then still under way
+/// when the first host is probed, unless `settle` has waited for it.
+fn check_transfer_at_a_slow_host(driver: &mut ModelDriver<HostPair>, mut model: Model) {
+    let target = |which| KeyTarget { key: SIGNING_KEY_NAME, which };
+    let steps = [
+        (0, Command::Create(SIGNING_KEY_NAME)),
+        (0, Command::Rotate(SIGNING_KEY_NAME)),
+        (0, Command::Finish(SIGNING_KEY_NAME)),
+        (0, Command::Partition),
+        (0, Command::Unshare(target(VersionSelector::One(2)), "bob")),
+        (0, Command::Heal),
+        (0, Command::Share(target(VersionSelector::One(2)), "bob")),
+        (1, Command::Transfer(target(VersionSelector::All), "eve")),
+    ];
+    driver.begin();
+    for (slot, command) in steps {
+        if slot == 1 {
+            driver.site.hosts.proxies[C].add_latency(Duration::from_millis(200));
+        }
+        if let Err(wrong) = driver.step((slot, command), &mut model) {
+            panic!("{wrong}\n{}", driver.script());
+        }
+    }
+    driver.site.hosts.proxies[C].add_latency(Duration::ZERO);
 }
 
 /// Only the audit log of the host that took a lock shows it, and only until that log is pruned.
