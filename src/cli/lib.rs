@@ -65,6 +65,7 @@ pub(crate) mod protected_files;
 #[cfg(unix)]
 mod replicate;
 mod reset;
+mod running_programs;
 #[cfg(unix)]
 mod seal;
 mod serve;
@@ -199,6 +200,7 @@ impl Arguments {
         if self.request.is_some() {
             return outcome;
         }
+        running_programs::wait_until_obeyed(&self.line.command);
         outcome
             .map(|output| cluster::admin::outdated::warn_after_command(&self.line.command, context, output))
     }

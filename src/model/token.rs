@@ -8,6 +8,9 @@ use strongroom_base::error::Result;
 /// the library is initialised.
 pub type Handle = u64;
 
+/// How long after its last check for changes a program may still use a cached key or login, in milliseconds.
+pub const MAX_CACHE_AGE_MS: u64 = 50;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// The crypto officer (CO), which is CKU_SO in PKCS#11.

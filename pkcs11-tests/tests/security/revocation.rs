@@ -7,7 +7,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::exclusive::ExclusiveFixture;
-use pkcs11_tests::keys::{SHARED_WITH, bytes, number, yes};
+use pkcs11_tests::keys::{self, SHARED_WITH, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check, create_crypto_user};
 use std::ptr::{from_mut, null_mut};
@@ -315,6 +315,26 @@ fn operation_ends_when_key_access_is_revoked() {
         for (_, session) in ends.into_iter().chain(continuing) {
             check(call!(module, C_CloseSession, session)).expect("C_CloseSession");
         }
+    }
+}
+
+/// The program uses the key without a pause, so that its cache is as fresh as possible when the command commits.
+#[test]
+fn running_program_obeys_a_command_as_soon_as_that_has_ended() {
+    let fixture = ExclusiveFixture::with_token();
+    let module = &fixture.module;
+    let session = module.user();
+    run_cli(&fixture, &["key", "create", "web"]);
+    let key = module.find(session, &[number(CKA_CLASS, CKO_PRIVATE_KEY)]).expect("find")[0];
+    let can_sign = || keys::sign(module, session, key) == CKR_OK;
+    for (verb, is_usable) in [("suspend", false), ("resume", true)].repeat(5) {
+        let mut command = cli::command(&fixture.config, &["key", verb, "web"]);
+        let command = std::thread::spawn(move || command.user_password(PIN).expect_success());
+        while !command.is_finished() {
+            can_sign();
+        }
+        command.join().expect("the command");
+        assert_eq!(can_sign(), is_usable, "after key {verb}");
     }
 }
 

@@ -318,7 +318,8 @@ fn closed_keys_and_revocations_of_0_4_0_outlive_the_upgrade() {
         run(Release0_4, line);
     }
     let [_, client] = host.configure_clients(Release0_4, Release0_4);
-    let pairs = [Release0_4, Release0_5, Release0_6].map(|release| [(release, Current), (Current, release)]).concat();
+    let pairs =
+        [Release0_4, Release0_5, Release0_6].map(|release| [(release, Current), (Current, release)]).concat();
     for service in [Release0_4, Release0_5, Release0_6, Current] {
         host.restart(service);
         for &(requester, approver) in &pairs {

@@ -22,11 +22,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::{Object, Template};
-use strongroom_model::token::Handle;
+use strongroom_model::token::{Handle, MAX_CACHE_AGE_MS};
 use strongroom_store::{BodyKey, BucketCheck, ReadRecords, RecordKind, Store};
-
-/// How long after the last check for changes a cached key may still be used, in milliseconds.
-const MAX_CACHE_AGE_MS: u64 = 50;
 
 /// The maximum cache age, in milliseconds, when an operation is initialised. It is shorter than `MAX_CACHE_AGE_MS`, so
 /// that the next call, which uses the key, rarely has to check the file again.
