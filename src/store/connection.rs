@@ -4,7 +4,8 @@
 //! closed before a fork, because the child would rely on file locks that it does not inherit. `vfork` and `posix_spawn`
 //! do not incur this cost.
 
-use super::{WAL_PURGE_READER_TIMEOUT, busy, vfs};
+use super::checkpoints::READER_TIMEOUT;
+use super::{busy, vfs};
 use rusqlite::config::DbConfig;
 use rusqlite::ffi::SQLITE_IOERR_SHMSIZE;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
@@ -158,20 +159,44 @@ pub(crate) fn read_meta(connection: &Connection, name: &str) -> Result<Option<Ve
 /// Checkpoints the WAL as far as disk space allows. The next commit then writes from the start of the WAL and needs no
 /// new space. The WAL is not truncated, so that other files cannot take its disk space.
 pub(crate) fn restart_wal(connection: &mut Connection) {
-    let _ = connection.busy_timeout(WAL_PURGE_READER_TIMEOUT);
+    let _ = connection.busy_timeout(READER_TIMEOUT);
     let _ = connection.query_row("PRAGMA wal_checkpoint(RESTART)", [], |_| Ok(()));
     let _ = connection.busy_handler(Some(wait_for_writer));
+}
+
+/// Why the WAL was not emptied.
+pub(crate) enum CheckpointFailure {
+    /// Another connection is writing or checkpointing, or is reading a state that the token file has too.
+    InUse,
+    /// A reader needs the token file as it was, so the latest commits were not copied to it.
+    OlderReader,
+    Error(rusqlite::Error),
 }
 
 /// Checkpoints and truncates the WAL, so that deleted data remains in neither the database nor the WAL. Also clears
 /// this connection's page cache, from which deleted data could otherwise be written back. Other connections drop their
 /// cached pages when they see that the WAL was restarted.
 ///
-/// `wait` is how long to wait for active readers, which still need the WAL. Returns whether the WAL is now empty.
-pub(crate) fn truncate_wal(connection: &mut Connection, wait: Duration) -> bool {
+/// `wait` is how long to wait for active readers, which still need the WAL.
+pub(crate) fn try_truncate_wal(
+    connection: &mut Connection,
+    wait: Duration,
+) -> std::result::Result<(), CheckpointFailure> {
     let _ = connection.busy_timeout(wait);
-    let busy: rusqlite::Result<i64> =
-        connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0));
+    let outcome = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| {
+        let is_busy: bool = row.get(0)?;
+        let frames_left = row.get::<_, i64>(1)? - row.get::<_, i64>(2)?;
+        Ok((is_busy, frames_left))
+    });
     let _ = connection.busy_handler(Some(wait_for_writer));
-    busy == Ok(0) && connection.release_memory().is_ok()
+    match outcome.map_err(CheckpointFailure::Error)? {
+        (false, _) => connection.release_memory().map_err(CheckpointFailure::Error),
+        (true, 0) => Err(CheckpointFailure::InUse),
+        (true, _) => Err(CheckpointFailure::OlderReader),
+    }
+}
+
+/// Like [`try_truncate_wal`]. Returns whether the WAL is now empty.
+pub(crate) fn truncate_wal(connection: &mut Connection, wait: Duration) -> bool {
+    try_truncate_wal(connection, wait).is_ok()
 }

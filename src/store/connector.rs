@@ -163,6 +163,10 @@ impl Connector {
         }
     }
 
+    pub(crate) fn is_drop_in(&self) -> bool {
+        self.drop_in_files.is_some()
+    }
+
     /// The file's path with symlinks resolved. SQLite's sidecar files and the [`DiskReserve`] are next to it.
     pub(crate) fn resolved_path(&self) -> &Path {
         &self.resolved_path

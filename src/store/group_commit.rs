@@ -4,15 +4,12 @@
 //! queued leaves the transaction open, and the next thread adds to it. The last one commits for all. Every thread
 //! returns only after that commit, so no write is visible or acknowledged before it is on disk.
 
+use super::checkpoints::CommitContents;
 use super::connection::{self, FORK_LOCK, sql_error};
-use super::{
-    CommitMode, Store, WAL_CLEAN, WAL_HOLDS_DELETED_DATA, WAL_MAY_HOLD_DELETED_DATA,
-    WAL_PURGE_READER_TIMEOUT, WriteTransaction, busy, change, vfs,
-};
+use super::{CommitMode, Store, WriteTransaction, busy, change, vfs};
 use rusqlite::Connection;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{MutexGuard, locked};
 
@@ -31,7 +28,7 @@ pub(crate) struct WriteConnection {
 /// The writes in the open transaction, which are waiting to be committed.
 struct CommitGroup {
     write_count: u32,
-    removed: bool,
+    contents: CommitContents,
     signal: Arc<CommitSignal>,
 }
 
@@ -87,6 +84,7 @@ impl WriteConnection {
     /// back without affecting the other writes in the transaction.
     fn apply_write(
         &mut self,
+        mode: CommitMode,
         f: impl FnOnce(&Connection) -> Result<change::WriteEffects>,
     ) -> Result<AppliedWrite> {
         let begin = if self.open_group.is_none() { "BEGIN IMMEDIATE" } else { "SAVEPOINT one" };
@@ -98,10 +96,12 @@ impl WriteConnection {
         }
         guard.succeeded = true;
         drop(guard);
-        let new = || CommitGroup { write_count: 0, removed: false, signal: Arc::default() };
+        let new =
+            || CommitGroup { write_count: 0, contents: CommitContents::default(), signal: Arc::default() };
         let group = self.open_group.get_or_insert_with(new);
         group.write_count += 1;
-        group.removed |= effects.removed;
+        group.contents.has_deletion |= effects.removed;
+        group.contents.is_durable |= mode == CommitMode::Durable;
         Ok(AppliedWrite { effects, signal: Arc::clone(&group.signal) })
     }
 }
@@ -137,14 +137,7 @@ impl WriterGuard<'_> {
                 .because("the application closed the token file's descriptor during a write to that file")));
         }
         if self.slot.is_none() {
-            if self.store.connector.is_wal_empty() {
-                let _ = self.store.wal_residue.compare_exchange(
-                    WAL_MAY_HOLD_DELETED_DATA,
-                    WAL_CLEAN,
-                    Ordering::Relaxed,
-                    Ordering::Relaxed,
-                );
-            }
+            self.store.notice_empty_wal();
             *self.slot =
                 Some(WriteConnection { connection: self.store.connector.writer()?, open_group: None });
         }
@@ -158,7 +151,7 @@ impl WriterGuard<'_> {
         let commit_result = writer.execute_sql("COMMIT").map_err(sql_error);
         if commit_result.is_ok() {
             super::events::announce();
-            self.store.finish_committed_group(&mut writer.connection, &group);
+            self.store.checkpoint_after_commit(&mut writer.connection, group.contents);
         } else {
             let _ = writer.execute_sql("ROLLBACK");
         }
@@ -221,7 +214,7 @@ impl Store {
         let slot = self.writer.lock();
         self.waiting_writers.fetch_sub(1, Ordering::SeqCst);
         let mut writer_guard = WriterGuard { store: self, slot };
-        let changed = writer_guard.writer()?.apply_write(f)?;
+        let changed = writer_guard.writer()?.apply_write(CommitMode::Durable, f)?;
         drop(writer_guard);
         changed.signal.wait().map(|()| changed)
     }
@@ -236,7 +229,7 @@ impl Store {
         let writer = writer_guard.writer()?;
         connection::set_synchronous(&writer.connection, false)?;
         connection::set_checkpoint_threshold(&writer.connection, self.bulk_mode.load(Ordering::Relaxed))?;
-        let changed = writer.apply_write(f);
+        let changed = writer.apply_write(CommitMode::Ordered, f);
         writer_guard.commit();
         let connection = &writer_guard.writer()?.connection;
         if let Err(error) = connection::set_synchronous(connection, true) {
@@ -255,49 +248,9 @@ impl Store {
         Ok(changed)
     }
 
-    fn finish_committed_group(&self, connection: &mut Connection, group: &CommitGroup) {
-        if group.removed {
-            self.wal_residue.store(WAL_HOLDS_DELETED_DATA, Ordering::Relaxed);
-        }
-        self.purge_deleted_data_with(
-            connection,
-            if group.removed { WAL_PURGE_READER_TIMEOUT } else { Duration::ZERO },
-        );
-        self.checkpoint_unlinked_wal_after_write(connection);
-    }
-
     /// Turns bulk mode on or off. In bulk mode, unsynced ([`CommitMode::Ordered`]) commits let the WAL grow larger
     /// between checkpoints, which speeds up a long series of writes.
     pub fn set_bulk_mode(&self, bulk: bool) {
         self.bulk_mode.store(bulk, Ordering::Relaxed);
-    }
-
-    /// Purges deleted data that had to stay in the WAL while readers were active. If this process deleted the data,
-    /// waits up to `wait` for the readers to finish. If there is nothing to purge, the call is cheap: one atomic load,
-    /// and a check that the WAL has not been unlinked.
-    pub fn purge_deleted_data(&self, wait: Duration) {
-        self.checkpoint_if_wal_unlinked();
-        if self.wal_residue.load(Ordering::Relaxed) == WAL_CLEAN {
-            return;
-        }
-        let _gate = FORK_LOCK.read();
-        // Another thread may be waiting for a long writer. It purges after its own commit.
-        let mut slot = if wait.is_zero() { self.writer.try_lock() } else { Some(self.writer.lock()) };
-        if let Some(writer) =
-            slot.as_mut().and_then(|slot| slot.as_mut()).filter(|writer| writer.open_group.is_none())
-        {
-            self.purge_deleted_data_with(&mut writer.connection, wait);
-        }
-    }
-
-    fn purge_deleted_data_with(&self, connection: &mut Connection, wait: Duration) {
-        let wait = match self.wal_residue.load(Ordering::Relaxed) {
-            WAL_CLEAN => return,
-            WAL_HOLDS_DELETED_DATA => wait,
-            _ => Duration::ZERO,
-        };
-        if connection::truncate_wal(connection, wait) {
-            self.wal_residue.store(WAL_CLEAN, Ordering::Relaxed);
-        }
     }
 }

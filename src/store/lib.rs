@@ -18,6 +18,7 @@ mod bulk_read;
 mod busy;
 mod change;
 mod change_log;
+mod checkpoints;
 mod connection;
 mod connector;
 mod damaged_objects;
@@ -68,6 +69,8 @@ pub use auditor_records::AUDITOR_OWNER;
 pub use bulk_read::skip_if_tampered;
 pub use busy::{other_processes_using, with_short_busy_timeout};
 pub use change::{WriteEffects, WriteTransaction};
+use checkpoints::CheckpointState;
+pub use checkpoints::keep_wal_until_close;
 pub use connection::{FORK_LOCK, reopen_if_stuck_read_only, without_disk_full_logging};
 use connector::Connector;
 pub use digest_snapshot::DigestSnapshot;
@@ -96,8 +99,7 @@ pub use seals::{SealInfo, SealRotation, SealState};
 pub use search::RowId;
 use search::{find, select_record, select_record_with_row_id};
 use std::sync::MutexGuard;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 use strongroom_base::error::Result;
 use strongroom_base::lock::{Mutex, locked};
 use strongroom_base::path::parent_directory;
@@ -145,16 +147,6 @@ pub struct IntegrityReport {
     pub faults: Vec<String>,
 }
 
-/// How long a deletion waits for active readers to finish, so that the deleted data can be purged from the WAL.
-const WAL_PURGE_READER_TIMEOUT: Duration = Duration::from_millis(50);
-
-const WAL_CLEAN: u8 = 0;
-/// WAL state: a killed process may have left deleted data in the WAL. Writes try to purge that data, but do not wait
-/// for readers.
-const WAL_MAY_HOLD_DELETED_DATA: u8 = 1;
-/// Data deleted by this process is still in the WAL, for example because a reader was active.
-const WAL_HOLDS_DELETED_DATA: u8 = 2;
-
 /// Attempt limit for a read that has to restart because other processes changed the file.
 const MAX_READ_ATTEMPTS: u32 = 100;
 
@@ -181,9 +173,8 @@ pub struct Store {
     /// The value of [`Store::data_version`] when the file was last checked for reinitialisation by another process, or
     /// [`NO_DATA_VERSION`].
     confirmed_version: AtomicI64,
-    /// Whether the WAL may still hold deleted data. The value is [`WAL_CLEAN`], [`WAL_MAY_HOLD_DELETED_DATA`] or
-    /// [`WAL_HOLDS_DELETED_DATA`].
-    wal_residue: AtomicU8,
+    /// Locked only briefly, and only under [`FORK_LOCK`].
+    checkpoints: std::sync::Mutex<CheckpointState>,
     /// Whether a long run of commits is expected, so that the WAL is checkpointed less often. Set by
     /// [`Store::set_bulk_mode`].
     bulk_mode: AtomicBool,
@@ -409,6 +400,7 @@ impl Drop for Store {
         // If the WAL file was deleted while in use, checkpoint it now. Its commits would be lost when the last
         // connection closes.
         self.checkpoint_unlinked_wal_before_close();
+        self.checkpoint_before_close();
         self.close_connections_and_refill_reserve();
     }
 }

@@ -118,12 +118,31 @@ pub fn is_reported(reason: &str) -> bool {
 /// Logs `reason` for a setup problem and returns `error`. If logging is off, the reason is printed to standard error
 /// instead, but only once, because clients keep retrying.
 pub fn report_setup_error(error: Error, reason: String) -> Error {
-    let mut reported = locked(&REPORTED_REASONS);
-    if log::max_level() == log::LevelFilter::Off && !reported.contains(&reason) {
+    if log::max_level() == log::LevelFilter::Off && is_new_report(&reason) {
         print_warning(&reason);
-        reported.push(reason.clone());
     }
     error.because(reason)
+}
+
+/// Logs a warning, or prints it to standard error if logging is off. A process does so only once for each text.
+pub fn warn_once(warning: String) {
+    if !is_new_report(&warning) {
+        return;
+    }
+    if log::max_level() == log::LevelFilter::Off {
+        print_warning(&warning);
+    } else {
+        log::warn!("{warning}");
+    }
+}
+
+fn is_new_report(text: &str) -> bool {
+    let mut reported = locked(&REPORTED_REASONS);
+    let is_new = !reported.iter().any(|earlier| earlier == text);
+    if is_new {
+        reported.push(text.to_owned());
+    }
+    is_new
 }
 
 #[cfg(test)]

@@ -1,15 +1,13 @@
 //! Creating, reinitialising and opening a token file.
 
+use super::checkpoints::CheckpointState;
 use super::connection::{self, FORK_LOCK};
 use super::connector::Connector;
 use super::encryption::StoreKeys;
 use super::key_slot::{self, KeySlotKey};
 use super::provider::{self, SealProvider};
-use super::{
-    MAX_READ_ATTEMPTS, NO_DATA_VERSION, Store, WAL_MAY_HOLD_DELETED_DATA, WriteTransaction, change,
-    next_connection_serial,
-};
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32};
+use super::{MAX_READ_ATTEMPTS, NO_DATA_VERSION, Store, WriteTransaction, change, next_connection_serial};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
@@ -130,7 +128,7 @@ impl Store {
             reader_serial: AtomicU32::new(0),
             instance_id: next_connection_serial(),
             confirmed_version: AtomicI64::new(NO_DATA_VERSION),
-            wal_residue: AtomicU8::new(WAL_MAY_HOLD_DELETED_DATA),
+            checkpoints: CheckpointState::new().into(),
             bulk_mode: AtomicBool::new(false),
             has_listed_objects: AtomicBool::new(false),
         }

@@ -39,6 +39,7 @@ fn put_text_record_in_transaction(
     change.put_key(Id([id; 16]), Id([9; 16]), b"wrapped key")
 }
 
+mod checkpoints;
 mod disguised_changes;
 mod residue;
 mod ring;

@@ -2,6 +2,8 @@
 //! descriptors) either works as `docs/reference/token-files.md` says or is rejected with advice. Programs run as child processes,
 //! and mounts are made in a private namespace. Needs root (through sudo if necessary) and the package bindfs.
 
+mod at_rest;
+
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::descriptor_reuse::ApplicationFiles;
 use pkcs11_tests::role::{Role, serve_requests};
@@ -96,6 +98,17 @@ impl TokenFixture {
         let name = format!("object-{}", self.created_objects.len());
         assert_eq!(program.request(&format!("make {name}")), "0x0", "{name}");
         self.created_objects.push(name);
+    }
+
+    /// Creates objects without a pause, until the program no longer empties the WAL after each.
+    fn fill_wal(&mut self, program: &mut Role) {
+        for _ in 0..200 {
+            self.create_object(program);
+            if self.wal_length() > 0 {
+                return;
+            }
+        }
+        panic!("the WAL is emptied after every write");
     }
 
     /// Asserts that the child process finds each object created so far exactly once.
@@ -203,7 +216,7 @@ fn deleting_wal_files_loses_no_data() {
         let (mut first, mut second) =
             (fixture.start_program(&fixture.config), fixture.start_program(&fixture.config));
         fixture.create_object(&mut first);
-        fixture.create_object(&mut second);
+        fixture.fill_wal(&mut second);
         for name in removed {
             std::fs::remove_file(fixture.path(name)).expect(name);
         }
@@ -257,7 +270,7 @@ fn service_is_not_dumpable_and_recovers_from_deleted_wal_files() {
 fn replacing_wal_files_with_stale_copies_loses_no_data() {
     let mut fixture = TokenFixture::new();
     let mut program = fixture.start_program(&fixture.config);
-    fixture.create_object(&mut program);
+    fixture.fill_wal(&mut program);
     let names = ["token.db-wal", "token.db-shm"];
     std::fs::create_dir(fixture.path("old")).expect("create the directory");
     for name in names {
@@ -282,7 +295,7 @@ fn replacing_wal_files_with_stale_copies_loses_no_data() {
 fn fork_preserves_the_contents_of_a_deleted_wal() {
     let mut fixture = TokenFixture::new();
     let mut program = fixture.start_program(&fixture.config);
-    fixture.create_object(&mut program);
+    fixture.fill_wal(&mut program);
     std::fs::remove_file(fixture.path("token.db-wal")).expect("log");
     assert_eq!(program.request("fork now"), "true");
     fixture.assert_sees_all_objects(&mut program);
@@ -370,7 +383,7 @@ fn token_file_is_self_contained_after_all_programs_exit() {
     fixture.create_object(&mut first);
     fixture.create_object(&mut second);
     first.finish();
-    fixture.create_object(&mut second);
+    fixture.fill_wal(&mut second);
     // A fork makes the module close the token file without a checkpoint. `C_Finalize` must still checkpoint and remove
     // the WAL.
     assert_eq!(second.request("fork now"), "true");

@@ -43,6 +43,7 @@ impl Run for ConvertTokens {
             ));
         }
         strongroom_model::config::become_drop_in();
+        strongroom_store::keep_wal_until_close();
         let config =
             if self.directory.is_some() { DropInConfig::load_or_default()? } else { DropInConfig::load()? };
         let directory = resolve(self.directory.as_ref().unwrap_or(&config.token_directory))?;

@@ -448,8 +448,11 @@ fn leftover_wal_file_blocks_restore_and_initialization() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let file = fixture.back_up(&token);
-    insert_object(&token, read_write_access(&log_in_user(&token, "alice")), make_aes_key("since", true))
-        .unwrap();
+    let alice = log_in_user(&token, "alice");
+    // Only a run of writes stays in the WAL.
+    for _ in 0..12 {
+        insert_object(&token, read_write_access(&alice), make_aes_key("since", true)).unwrap();
+    }
     let log = PathBuf::from(format!("{}-wal", fixture.token_fixture.config.path.display()));
     let (_directory, config) = create_empty_host();
     let leftover_wal = PathBuf::from(format!("{}-wal", config.path.display()));

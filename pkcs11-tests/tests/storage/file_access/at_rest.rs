@@ -1,0 +1,54 @@
+//! Tests that the token file is complete by itself after programs that never call C_Finalize.
+
+use super::TokenFixture;
+use pkcs11_tests::cli::RunCommand;
+use pkcs11_tests::service::Service;
+
+impl TokenFixture {
+    pub(super) fn wal_length(&self) -> u64 {
+        std::fs::metadata(self.path("token.db-wal")).map_or(0, |wal| wal.len())
+    }
+
+    fn assert_file_alone_has_all_objects(&self) {
+        let copy = self.path("copy.db");
+        std::fs::copy(self.path("token.db"), &copy).expect("copy");
+        let config = self.config_for_path(&copy, "");
+        self.build_cli_command(&config, &["verify"]).expect_success();
+        let mut program = self.start_program(&config);
+        self.assert_sees_all_objects(&mut program);
+        program.finish();
+    }
+}
+
+#[test]
+fn program_that_writes_now_and_then_leaves_an_empty_wal() {
+    let mut fixture = TokenFixture::new();
+    let mut program = fixture.start_program(&fixture.config);
+    assert_eq!(fixture.wal_length(), 0, "after the login");
+    fixture.create_object(&mut program);
+    fixture.create_object(&mut program);
+    program.kill();
+    assert_eq!(fixture.wal_length(), 0);
+    fixture.assert_file_alone_has_all_objects();
+}
+
+#[test]
+fn run_of_writes_keeps_the_wal_until_its_program_finalises() {
+    let mut fixture = TokenFixture::new();
+    let idle = fixture.start_program(&fixture.config);
+    let mut busy = fixture.start_program(&fixture.config);
+    fixture.fill_wal(&mut busy);
+    busy.finish();
+    idle.kill();
+    assert_eq!(fixture.wal_length(), 0);
+    fixture.assert_file_alone_has_all_objects();
+}
+
+#[test]
+fn service_keeps_the_wal() {
+    let mut fixture = TokenFixture::new();
+    let service = Service::start(&fixture.config);
+    let mut client = fixture.start_program(&service.client);
+    fixture.create_object(&mut client);
+    assert_ne!(fixture.wal_length(), 0);
+}

@@ -1,0 +1,27 @@
+//! Tests of a checkpoint that cannot be completed.
+
+use super::*;
+
+fn wal_length(config: &SlotConfig) -> u64 {
+    reader::sidecar_path(&config.path, reader::WAL_SUFFIX).metadata().unwrap().len()
+}
+
+#[test]
+fn reader_postpones_the_checkpoint_with_a_warning_and_fails_no_write() {
+    let (_directory, config, store) = create_test_store();
+    put_text_record(&store, 1, 1, "first").unwrap();
+    assert_eq!(wal_length(&config), 0);
+    let reader = open_raw_connection(&config);
+    reader.execute_batch("BEGIN; SELECT count(*) FROM records").unwrap();
+    put_text_record(&store, 2, 1, "second").unwrap();
+    assert_ne!(wal_length(&config), 0);
+    assert!(is_reported(&format!(
+        "{}: the latest changes are safe in its -wal file, but cannot be written to the file itself yet (another \
+         program is still reading an earlier state): copy only both files together",
+        store.connector.resolved_path().display()
+    )));
+    reader.execute_batch("COMMIT").unwrap();
+    store.purge_deleted_data(std::time::Duration::ZERO);
+    assert_eq!(wal_length(&config), 0);
+    assert_eq!(read_text(&store, 2), Ok(Some("second".into())));
+}
