@@ -1,6 +1,8 @@
 //! `strongroom slot`: lists the configured slots, and shares a token with a group.
 
 #[cfg(unix)]
+mod foreign_wal;
+#[cfg(unix)]
 mod local;
 #[cfg(unix)]
 pub(crate) mod share;
@@ -34,6 +36,8 @@ pub(crate) enum SlotCommand {
         #[arg(value_name = "GROUP")]
         group: String,
     },
+    #[cfg(unix)]
+    ResolveWal(foreign_wal::ResolveWal),
     #[cfg(unix)]
     ConvertSofthsm2(crate::softhsm2::convert::ConvertTokens),
 }
@@ -70,6 +74,8 @@ impl Run for SlotCommand {
             }
             #[cfg(unix)]
             SlotCommand::ConvertSofthsm2(convert) => convert.run(context),
+            #[cfg(unix)]
+            SlotCommand::ResolveWal(resolve) => resolve.run(context),
             #[cfg(unix)]
             SlotCommand::Rename { label } => local::rename_token(context, label),
             #[cfg(unix)]

@@ -117,6 +117,8 @@ pub struct SlotConfig {
     pub cluster: Option<ClusterConfig>,
     /// Set for a token of the drop-in for SoftHSM2. No option sets it.
     pub drop_in: Option<DropInSlot>,
+    /// The configuration file that has this slot, for messages that name a command.
+    pub source: Option<PathBuf>,
 }
 
 /// Another product whose default attribute values a slot emulates, for programs that were written for that product.
@@ -200,6 +202,7 @@ impl SlotConfig {
             allow: AllowedSwitches::default(),
             cluster: None,
             drop_in: None,
+            source: None,
         }
     }
 }
@@ -302,7 +305,9 @@ impl Config {
         };
         let bytes = read_small(path).map_err(|e| wrong(&e))?;
         let text = text(&bytes).map_err(|line| wrong(&format!("line {line} is not valid UTF-8")))?;
-        Config::parse(&text, path).map_err(|e| wrong(&e))
+        let mut config = Config::parse(&text, path).map_err(|e| wrong(&e))?;
+        config.slots.iter_mut().for_each(|slot| slot.source = std::path::absolute(path).ok());
+        Ok(config)
     }
 
     /// Parses the text that the configuration file at `path` has, or is about to get.

@@ -3,7 +3,7 @@
 
 use super::connection::sql_error;
 use super::digest::StateRow;
-use super::{Store, WriteTransaction, encryption};
+use super::{Store, StoreKeys, WriteTransaction, encryption};
 use rusqlite::{Connection, OptionalExtension, params};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::audit::AuditTip;
@@ -46,12 +46,7 @@ impl WriteTransaction<'_> {
 
     /// Reads an audit line as this transaction sees it. Returns `None` if it is missing or fails to decrypt.
     pub fn read_audit_line(&self, sequence: u64) -> Result<Option<Vec<u8>>> {
-        let mut statement =
-            self.connection.prepare_cached("SELECT body FROM audit WHERE sequence = ?").map_err(sql_error)?;
-        let body = statement.query_row([sequence as i64], |row| row.get::<_, Vec<u8>>(0)).optional();
-        Ok(body
-            .map_err(sql_error)?
-            .and_then(|body| encryption::decrypt_audit_line(self.keys, sequence, &body)))
+        read_audit_line(self.connection, self.keys, sequence)
     }
 
     /// Deletes the audit lines up to and including `upto`, and returns their count.
@@ -66,6 +61,17 @@ impl WriteTransaction<'_> {
     pub fn audit_lines(&self) -> &[Vec<u8>] {
         &self.audit_lines
     }
+}
+
+pub(crate) fn read_audit_line(
+    connection: &Connection,
+    keys: &StoreKeys,
+    sequence: u64,
+) -> Result<Option<Vec<u8>>> {
+    let mut statement =
+        connection.prepare_cached("SELECT body FROM audit WHERE sequence = ?").map_err(sql_error)?;
+    let body = statement.query_row([sequence as i64], |row| row.get::<_, Vec<u8>>(0)).optional();
+    Ok(body.map_err(sql_error)?.and_then(|body| encryption::decrypt_audit_line(keys, sequence, &body)))
 }
 
 /// Passes all audit lines to `visit` in order, still encrypted.

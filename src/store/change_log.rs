@@ -5,6 +5,7 @@ use super::digest::StateRow;
 use super::encryption::StoreKeys;
 use super::{ChangeSet, Id, RecordKind, WriteTransaction};
 use rusqlite::{Connection, params};
+use std::ops::RangeInclusive;
 use strongroom_base::error::Result;
 
 /// The minimum number of entries kept in the table of recent record changes, which other processes read to update their
@@ -29,20 +30,26 @@ impl WriteTransaction<'_> {
     }
 }
 
-/// Returns the change log entries after sequence number `since`.
-pub(crate) fn change_set(connection: &Connection, keys: &StoreKeys, since: u64) -> Result<ChangeSet> {
-    StateRow::load(connection, keys)?;
+/// Returns the sequence numbers of the oldest and the newest entry, or zeros if there is none.
+pub(crate) fn positions(connection: &Connection) -> Result<RangeInclusive<u64>> {
     // Each subquery is a single B-tree lookup. With `min` and `max` in one query, SQLite would scan all rows.
     let bounds =
         "SELECT ifnull((SELECT min(seq) FROM changes), 0), ifnull((SELECT max(seq) FROM changes), 0)";
     let mut bounds = connection.prepare_cached(bounds).map_err(sql_error)?;
     let (oldest, newest): (i64, i64) =
         bounds.query_row([], |row| Ok((row.get(0)?, row.get(1)?))).map_err(sql_error)?;
-    let mut change_set = ChangeSet { upto: newest as u64, ..ChangeSet::default() };
+    Ok(oldest as u64..=newest as u64)
+}
+
+/// Returns the change log entries after sequence number `since`.
+pub(crate) fn change_set(connection: &Connection, keys: &StoreKeys, since: u64) -> Result<ChangeSet> {
+    StateRow::load(connection, keys)?;
+    let (oldest, newest) = positions(connection)?.into_inner();
+    let mut change_set = ChangeSet { upto: newest, ..ChangeSet::default() };
     if since == u64::MAX || since == change_set.upto {
         return Ok(change_set);
     }
-    if since > change_set.upto || since + 1 < oldest as u64 {
+    if since > change_set.upto || since + 1 < oldest {
         change_set.reset = true;
         return Ok(change_set);
     }

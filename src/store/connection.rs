@@ -10,8 +10,10 @@ use rusqlite::config::DbConfig;
 use rusqlite::ffi::SQLITE_IOERR_SHMSIZE;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
 use std::cell::Cell;
+use std::ffi::OsString;
 use std::fmt::Display;
-use std::path::Path;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
@@ -109,13 +111,48 @@ pub(crate) fn is_wal_unavailable(error: &rusqlite::Error) -> bool {
         || error.sqlite_error().is_some_and(|error| WAL_INDEX_ERRORS.contains(&error.extended_code))
 }
 
-/// Opens a database for writing through the custom `vfs`. Temporary tables stay in memory, so that no data leaks into
+/// The flags of every connection to a token file, besides its access mode.
+pub(crate) const CONNECTION_FLAGS: OpenFlags =
+    OpenFlags::SQLITE_OPEN_NO_MUTEX.union(OpenFlags::SQLITE_OPEN_URI);
+
+/// Opens a database through the custom `vfs`. Temporary tables stay in memory, so that no data leaks into
 /// other files.
 pub(crate) fn open_with_vfs(path: &Path, flags: OpenFlags) -> Result<Connection> {
     let connection =
         Connection::open_with_flags_and_vfs(path, flags, vfs::register_and_get_name()?).map_err(sql_error)?;
     connection.pragma_update(None, "temp_store", "MEMORY").map_err(sql_error)?;
     Ok(connection)
+}
+
+/// Opens a read-only connection that takes no locks, uses no WAL index and never changes a file. Closing one that reads
+/// the WAL releases this process's POSIX locks on the token file.
+pub(crate) fn open_without_locks(path: &Path, with_wal: bool) -> Result<Connection> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | CONNECTION_FLAGS;
+    if !with_wal {
+        return open_with_vfs(&build_sqlite_uri(path, "immutable=1"), flags);
+    }
+    // This also installs the hooks that detect closed file descriptors, which the built-in VFS needs too.
+    vfs::register_and_get_name()?;
+    let connection = Connection::open_with_flags_and_vfs(path, flags, "unix-none").map_err(sql_error)?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(sql_error)?;
+    connection
+        .execute_batch("PRAGMA temp_store = MEMORY; PRAGMA locking_mode = EXCLUSIVE")
+        .map_err(sql_error)?;
+    Ok(connection)
+}
+
+/// Builds a SQLite URI from a path and a query parameter.
+pub(crate) fn build_sqlite_uri(path: &Path, parameter: &str) -> PathBuf {
+    let mut name = b"file:".to_vec();
+    for byte in path.as_os_str().as_bytes() {
+        match byte {
+            b'%' | b'?' | b'#' => name.extend(format!("%{byte:02x}").bytes()),
+            _ => name.push(*byte),
+        }
+    }
+    name.push(b'?');
+    name.extend(parameter.bytes());
+    OsString::from_vec(name).into()
 }
 
 /// Sets whether each commit is synced to disk. Unsynced commits still reach the disk in order: a power failure may lose

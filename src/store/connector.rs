@@ -1,9 +1,12 @@
 //! Opens read and write connections to the token file on demand.
 
 use super::connection::{
-    DEFAULT_CHECKPOINT_PAGES, io_error, is_wal_unavailable, open_with_vfs, sql_error, wait_for_writer,
+    CONNECTION_FLAGS, DEFAULT_CHECKPOINT_PAGES, build_sqlite_uri, io_error, is_wal_unavailable,
+    open_with_vfs, open_without_locks, sql_error, truncate_wal, wait_for_writer,
 };
 use super::drop_in_files::DropInFiles;
+use super::inspection::{InspectedFile, exclude_inspections};
+use super::leftover_wal::{self, WalRemedy, WalState};
 use super::library_claim::LibraryClaim;
 use super::location::{self, FileId, file_id};
 use super::new_file::{create_directory, create_file};
@@ -15,9 +18,7 @@ use crate::Draft;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
 use rustix::io::Errno;
-use std::ffi::OsString;
 use std::fs;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -34,7 +35,7 @@ const MAX_WAL_INDEX_ATTEMPTS: u32 = 50;
 
 /// Opens and reopens connections to one token file.
 pub(crate) struct Connector {
-    path: PathBuf,
+    config: SlotConfig,
     /// The token file's path with symlinks resolved. SQLite creates the WAL next to this path.
     resolved_path: PathBuf,
     /// Device and inode of the file that was originally opened.
@@ -59,14 +60,16 @@ impl Connector {
         for _ in 0..MAX_OPEN_ATTEMPTS {
             let reader = connector.reader().map_err(|error| match error {
                 Error::TokenNotRecognized | Error::DeviceRemoved => error,
-                _ => Error::TokenNotRecognized
-                    .because(format_args!("{}: the token file cannot be opened", connector.path.display())),
+                _ => Error::TokenNotRecognized.because(format_args!(
+                    "{}: the token file cannot be opened",
+                    connector.config.path.display()
+                )),
             })?;
             if let Some(checked) =
-                reader.read(|connection| format::check_format_supported(connection, &connector.path))
+                reader.read(|connection| format::check_format_supported(connection, &connector.config.path))
             {
                 checked?;
-                connector.file = file_id(&connector.path).ok();
+                connector.file = file_id(&connector.config.path).ok();
                 return Ok((connector, reader));
             }
         }
@@ -127,7 +130,7 @@ impl Connector {
         let (is_reader_read_only, write_denied) = (AtomicBool::new(false), AtomicBool::new(false));
         Connector {
             drop_in_files: config.drop_in.as_ref().map(|_| DropInFiles::new(&resolved_path)),
-            path: path.to_owned(),
+            config: config.clone(),
             resolved_path,
             file: None,
             is_reader_read_only,
@@ -138,7 +141,7 @@ impl Connector {
 
     /// Checks that the path still refers to the file that was opened. See [`location::check_not_moved`].
     pub(crate) fn check_not_moved(&self) -> Result<()> {
-        location::check_not_moved(&self.path, self.file)
+        location::check_not_moved(&self.config.path, self.file)
     }
 
     /// If the WAL file in use has been deleted or replaced, returns two paths: where the WAL should be, and a path
@@ -183,19 +186,47 @@ impl Connector {
         self.is_reader_read_only.load(Ordering::Relaxed)
     }
 
-    /// Opens a connection. `vfs` names the built-in SQLite VFS to use when the file is read without locks.
-    fn connect(&self, file: &Path, mode: OpenFlags, vfs: Option<&str>) -> Result<Connection> {
-        let flags = OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_URI | mode;
-        // Register our SQLite VFS even if this connection uses a built-in one. Registration also installs the hooks
-        // that detect closed file descriptors, which every connection needs.
-        vfs::register_and_get_name()?;
+    /// Carries out `remedy` if the WAL is foreign. See [`leftover_wal::resolve`].
+    pub(crate) fn resolve_foreign_wal(config: &SlotConfig, remedy: WalRemedy) -> Result<Option<PathBuf>> {
+        location::check_location_is_safe(config)?;
+        let connector = Connector::for_slot(config);
+        connector.inspect()?.map_or(Ok(None), |file| leftover_wal::resolve(&file, config, remedy))
+    }
+
+    /// Claims the token file for this copy of the library.
+    fn claim(&self) -> Result<()> {
         // Detect file descriptors that the application has closed, so that SQLite does not reuse one from its cache.
         vfs::check_descriptors();
-        self.claim.acquire(&self.path)?;
-        let mut connection = match vfs {
-            Some(vfs) => Connection::open_with_flags_and_vfs(file, flags, vfs).map_err(sql_error)?,
-            None => open_with_vfs(file, flags)?,
-        };
+        self.claim.acquire(&self.config.path)
+    }
+
+    /// Returns the token file, unless this process is using it already.
+    fn inspect(&self) -> Result<Option<InspectedFile<'_>>> {
+        self.claim()?;
+        Ok(InspectedFile::open(&self.resolved_path))
+    }
+
+    /// Checks the WAL before a connection is opened, because SQLite would apply any WAL.
+    fn check_wal(&self) -> Result<WalState> {
+        if self.is_wal_empty() {
+            return Ok(WalState::Current);
+        }
+        match self
+            .inspect()?
+            .map_or(Ok(WalState::Current), |file| leftover_wal::check(&file, &self.config))?
+        {
+            WalState::Unchecked(conflict) => Err(conflict.into_error()),
+            state => Ok(state),
+        }
+    }
+
+    fn connect(&self, file: &Path, mode: OpenFlags) -> Result<Connection> {
+        self.connect_with(|| open_with_vfs(file, mode | CONNECTION_FLAGS))
+    }
+
+    fn connect_with(&self, open: impl FnOnce() -> Result<Connection>) -> Result<Connection> {
+        self.claim()?;
+        let mut connection = open()?;
         connection.busy_handler(Some(wait_for_writer)).map_err(sql_error)?;
         connection.set_prepared_statement_cache_capacity(64);
         // Enable the query planner stability guarantee. Without it, SQLite would replan a prepared statement each time
@@ -207,8 +238,9 @@ impl Connector {
     /// Opens a read connection to the token file, with write access if possible and read-only otherwise. It also works
     /// on a full or read-only disk.
     pub(crate) fn reader(&self) -> Result<ReadConnection> {
+        let wal = self.check_wal()?;
         let may_write = write_access_error(&self.resolved_path).is_none();
-        let as_writer = if may_write { self.open_reader_with_write_access()? } else { None };
+        let as_writer = if may_write { self.open_reader_with_write_access(wal)? } else { None };
         self.is_reader_read_only.store(as_writer.is_none(), Ordering::Relaxed);
         let reader = as_writer.map_or_else(|| self.open_read_only_reader(), Ok)?;
         super::reader::limit_page_cache(reader.connection(), super::reader::PAGE_CACHE_KIB);
@@ -217,15 +249,19 @@ impl Connector {
 
     /// Opens a reader with write access. Returns `None` if SQLite lacks the space or permission to create the WAL
     /// index.
-    fn open_reader_with_write_access(&self) -> Result<Option<ReadConnection>> {
-        let connection = self.connect(&self.path, OpenFlags::SQLITE_OPEN_READ_WRITE, None)?;
-        let probe = connection.pragma_query_value(None, "schema_version", |row| row.get::<_, i64>(0));
+    fn open_reader_with_write_access(&self, wal: WalState) -> Result<Option<ReadConnection>> {
+        let mut connection = self.connect(&self.config.path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+        let probe = first_read(&connection);
         if probe.is_err()
             && let Some(refusal) = vfs::last_wal_conflict()
         {
             return Err(refusal);
         }
         self.drop_in_files.iter().for_each(DropInFiles::share_with_group);
+        if probe.is_ok() && wal == WalState::LeftOver {
+            // This process may not write at all, and the next one would have to check the WAL again.
+            truncate_wal(&mut connection, Duration::ZERO);
+        }
         let refused = probe.is_err_and(|error| is_wal_unavailable(&error));
         let write_denied = connection.is_readonly("main").unwrap_or(true);
         self.write_denied.store(write_denied, Ordering::Relaxed);
@@ -261,7 +297,7 @@ impl Connector {
         if !needs_index && files.is_next_change_detectable() {
             return Ok(Some(ReadConnection::with_metadata_snapshot(
                 &self.resolved_path,
-                self.connect_without_locks(files.has_wal_content())?,
+                self.connect_with(|| open_without_locks(&self.resolved_path, files.has_wal_content()))?,
                 files,
             )));
         }
@@ -272,7 +308,7 @@ impl Connector {
         Error::FunctionFailed.because(format_args!(
             "{}: cannot get a consistent read of the token file: this process has no write access to the \
              directory, and other processes change the file too often",
-            self.path.display()
+            self.config.path.display()
         ))
     }
 
@@ -282,28 +318,15 @@ impl Connector {
         // `readonly_shm=1` stops SQLite from creating a WAL index file, which other users' processes might lack
         // permission to write.
         let file = build_sqlite_uri(&self.resolved_path, "readonly_shm=1");
-        let connection = self.connect(&file, OpenFlags::SQLITE_OPEN_READ_ONLY, None)?;
+        let connection = self.connect(&file, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+        let _guard = exclude_inspections();
         let reader = ReadConnection::with_shared_index(&self.resolved_path, connection);
         Ok(reader.read(|_| Ok(())).is_some().then_some(reader))
     }
 
-    /// Opens a connection without locks or a WAL index. It still reads the WAL, if any, which holds the latest commits.
-    fn connect_without_locks(&self, with_wal: bool) -> Result<Connection> {
-        let mode = OpenFlags::SQLITE_OPEN_READ_ONLY;
-        if !with_wal {
-            return self.connect(&build_sqlite_uri(&self.resolved_path, "immutable=1"), mode, None);
-        }
-        let connection = self.connect(&self.resolved_path, mode, Some("unix-none"))?;
-        connection.query_row("PRAGMA locking_mode = EXCLUSIVE", [], |_| Ok(())).map_err(sql_error)?;
-        Ok(connection)
-    }
-
     /// Returns whether the WAL is empty or absent. If so, it cannot contain data left behind by a killed process.
     pub(crate) fn is_wal_empty(&self) -> bool {
-        match fs::metadata(reader::sidecar_path(&self.resolved_path, reader::WAL_SUFFIX)) {
-            Ok(log) => log.len() == 0,
-            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
-        }
+        leftover_wal::is_wal_empty(&self.resolved_path)
     }
 
     /// Opens a write connection. Returns `TokenWriteProtected` if this process has no write access.
@@ -314,7 +337,9 @@ impl Connector {
         if self.read_only() {
             return Err(Error::TokenWriteProtected);
         }
-        let connection = self.connect(&self.path, OpenFlags::SQLITE_OPEN_READ_WRITE, None)?;
+        self.check_wal()?;
+        let connection = self.connect(&self.config.path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+        first_read(&connection).map_err(sql_error)?;
         connection
             .execute_batch(&format!(
                 "PRAGMA cache_size = -4000; PRAGMA cache_spill = OFF; PRAGMA synchronous = FULL; \
@@ -331,16 +356,8 @@ impl Connector {
     }
 }
 
-/// Builds a SQLite URI from a path and a query parameter.
-fn build_sqlite_uri(path: &Path, parameter: &str) -> PathBuf {
-    let mut name = b"file:".to_vec();
-    for byte in path.as_os_str().as_bytes() {
-        match byte {
-            b'%' | b'?' | b'#' => name.extend(format!("%{byte:02x}").bytes()),
-            _ => name.push(*byte),
-        }
-    }
-    name.push(b'?');
-    name.extend(parameter.bytes());
-    OsString::from_vec(name).into()
+/// Makes a new connection take its locks, and open the WAL.
+fn first_read(connection: &Connection) -> rusqlite::Result<()> {
+    let _guard = exclude_inspections();
+    connection.pragma_query_value(None, "schema_version", |_| Ok(()))
 }

@@ -6,6 +6,7 @@
 
 use super::Id;
 use super::connection::sql_error;
+use super::lineage::LineageUpdate;
 use super::replica::load_header_by_id;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
@@ -89,6 +90,7 @@ pub(super) fn prepare_writer(connection: &Connection) -> Result<()> {
         Transaction::new_unchecked(connection, TransactionBehavior::Immediate).map_err(sql_error)?;
     // Another process may have reinitialised the token in the meantime.
     if is_due(&transaction)? {
+        LineageUpdate::begin(&transaction)?.write(&transaction)?;
         raise(&transaction)?;
     }
     transaction.commit().map_err(sql_error)

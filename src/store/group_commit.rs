@@ -6,6 +6,7 @@
 
 use super::checkpoints::CommitContents;
 use super::connection::{self, FORK_LOCK, sql_error};
+use super::lineage::LineageUpdate;
 use super::{CommitMode, Store, WriteTransaction, busy, change, vfs};
 use rusqlite::Connection;
 use std::sync::atomic::Ordering;
@@ -29,6 +30,7 @@ pub(crate) struct WriteConnection {
 struct CommitGroup {
     write_count: u32,
     contents: CommitContents,
+    lineage: LineageUpdate,
     signal: Arc<CommitSignal>,
 }
 
@@ -90,15 +92,20 @@ impl WriteConnection {
         let begin = if self.open_group.is_none() { "BEGIN IMMEDIATE" } else { "SAVEPOINT one" };
         busy::wait_for_write_lock(&self.connection, || self.execute_sql(begin))?;
         let mut guard = RollbackGuard { writer: self, succeeded: false };
-        let effects = f(&guard.writer.connection)?;
-        if guard.writer.open_group.is_some() {
+        let connection = &guard.writer.connection;
+        let is_first = guard.writer.open_group.is_none();
+        let lineage = is_first.then(|| LineageUpdate::begin(connection)).transpose()?;
+        let effects = f(connection)?;
+        if !is_first {
             guard.writer.execute_sql("RELEASE one").map_err(sql_error)?;
         }
         guard.succeeded = true;
         drop(guard);
-        let new =
-            || CommitGroup { write_count: 0, contents: CommitContents::default(), signal: Arc::default() };
-        let group = self.open_group.get_or_insert_with(new);
+        if let Some(lineage) = lineage {
+            let contents = CommitContents::default();
+            self.open_group = Some(CommitGroup { write_count: 0, contents, lineage, signal: Arc::default() });
+        }
+        let group = self.open_group.as_mut().ok_or(Error::GeneralError)?;
         group.write_count += 1;
         group.contents.has_deletion |= effects.removed;
         group.contents.is_durable |= mode == CommitMode::Durable;
@@ -148,7 +155,10 @@ impl WriterGuard<'_> {
     fn commit(&mut self) {
         let Some(writer) = &mut *self.slot else { return };
         let Some(group) = writer.open_group.take() else { return };
-        let commit_result = writer.execute_sql("COMMIT").map_err(sql_error);
+        let commit_result = group
+            .lineage
+            .finish(&writer.connection)
+            .and_then(|()| writer.execute_sql("COMMIT").map_err(sql_error));
         if commit_result.is_ok() {
             super::events::announce();
             self.store.checkpoint_after_commit(&mut writer.connection, group.contents);

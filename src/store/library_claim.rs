@@ -17,7 +17,8 @@
 //! closing the file.
 
 use super::connection::open_with_vfs;
-use super::vfs;
+use super::reader::{WAL_SUFFIX, sidecar_path};
+use super::{leftover_wal, vfs};
 use rusqlite::OpenFlags;
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::{self, File};
@@ -30,6 +31,7 @@ use std::time::Duration;
 use strongroom_base::descriptors::avoid_standard_streams;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
+use strongroom_base::real_path::real_path;
 use strongroom_base::warning::print_warning;
 use strongroom_crypto::random;
 
@@ -224,11 +226,15 @@ fn marker_name_prefix() -> String {
 /// the other as still using the file.
 const MAX_CHECKPOINT_ATTEMPTS: usize = 10;
 
-/// Checkpoints the WAL of a token file that this process has just closed. Does nothing if there is no WAL, or if
-/// another process is using the file.
-pub(crate) fn checkpoint_if_unused(path: &Path) {
+/// Checkpoints and removes the WAL of a token file that this process has just closed. Does nothing if another process is
+/// using the file, or if the WAL may be foreign.
+fn checkpoint_if_unused(path: &Path) {
+    let Ok(path) = &real_path(path) else { return };
     for _ in 0..MAX_CHECKPOINT_ATTEMPTS {
-        if !has_wal(path) || is_in_use(path) {
+        if !sidecar_path(path, WAL_SUFFIX).exists() || is_in_use(path) {
+            return;
+        }
+        if !leftover_wal::is_wal_empty(path) && !leftover_wal::is_known_to_continue(path) {
             return;
         }
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
@@ -239,13 +245,6 @@ pub(crate) fn checkpoint_if_unused(path: &Path) {
             return;
         }
     }
-}
-
-fn has_wal(path: &Path) -> bool {
-    let Ok(file) = strongroom_base::real_path::real_path(path) else { return false };
-    let mut wal = file.into_os_string();
-    wal.push("-wal");
-    fs::metadata(wal).is_ok_and(|wal| wal.len() > 0)
 }
 
 fn is_in_use(path: &Path) -> bool {

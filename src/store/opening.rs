@@ -6,7 +6,10 @@ use super::connector::Connector;
 use super::encryption::StoreKeys;
 use super::key_slot::{self, KeySlotKey};
 use super::provider::{self, SealProvider};
-use super::{MAX_READ_ATTEMPTS, NO_DATA_VERSION, Store, WriteTransaction, change, next_connection_serial};
+use super::{
+    MAX_READ_ATTEMPTS, NO_DATA_VERSION, Store, WalRemedy, WriteTransaction, change, next_connection_serial,
+};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
@@ -116,6 +119,13 @@ impl Store {
             }
         }
         Err(Error::FunctionFailed)
+    }
+
+    /// Makes a token open again that is refused because its WAL belongs to another state of it. Returns the file that
+    /// keeps what was given up, or `None` if there is no such WAL.
+    pub fn resolve_foreign_wal(config: &SlotConfig, remedy: WalRemedy) -> Result<Option<PathBuf>> {
+        let _gate = FORK_LOCK.read();
+        Connector::resolve_foreign_wal(config, remedy)
     }
 
     pub(super) fn from_parts(connector: Connector, keys: StoreKeys) -> Store {

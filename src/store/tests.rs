@@ -2,6 +2,7 @@
 
 use super::*;
 use rusqlite::params;
+use std::time::Duration;
 use strongroom_base::error::Error;
 use strongroom_model::config::{SealConfig, SlotConfig};
 
@@ -41,6 +42,7 @@ fn put_text_record_in_transaction(
 
 mod checkpoints;
 mod disguised_changes;
+mod leftover_wal;
 mod residue;
 mod ring;
 mod unused;

@@ -27,10 +27,13 @@ pub use descriptors::{assume_descriptors_stay_open, with_one_descriptor_check};
 pub(crate) use descriptors::{
     holds_locks, revoke_all as revoke_descriptors, revoke_all_if_any_closed as check_descriptors,
 };
-pub(crate) use marker_locks::is_used_by_others;
-pub(crate) use shared_wal::{find_unlinked_wal, is_only_user_of_unlinked_wal};
+pub(crate) use marker_locks::{is_used_by_others, try_lock_exclusively};
+pub(crate) use shared_wal::{
+    WalConflict, find_unlinked_wal, is_only_user_of_unlinked_wal, is_open_in_this_process,
+    is_wal_used_by_others,
+};
 pub(crate) use wal_hooks::last_wal_conflict;
-pub(crate) use wal_index::WalIndexHeader;
+pub(crate) use wal_index::{WalIndexHeader, is_wal_checkpointed};
 
 use rusqlite::ffi;
 use std::ffi::{CStr, c_int, c_void};

@@ -41,6 +41,7 @@ const HOST_COMMANDS: &[&str] = &[
     "seal",
     "slot info",
     "slot rename",
+    "slot resolve-wal",
     "slot share",
     "user replicate",
 ];

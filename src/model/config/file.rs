@@ -310,6 +310,7 @@ impl RawSlotConfig {
             cluster,
             defaults: self.defaults,
             drop_in: None,
+            source: None,
             // `approved_only` implies `token_ivs`: FIPS 140-3 requires the token to generate AES-GCM IVs, so C_Encrypt
             // would otherwise always fail.
             token_ivs: self.token_ivs || self.approved_only,

@@ -21,7 +21,7 @@ fn reader_postpones_the_checkpoint_with_a_warning_and_fails_no_write() {
         store.connector.resolved_path().display()
     )));
     reader.execute_batch("COMMIT").unwrap();
-    store.purge_deleted_data(std::time::Duration::ZERO);
+    store.purge_deleted_data(Duration::ZERO);
     assert_eq!(wal_length(&config), 0);
     assert_eq!(read_text(&store, 2), Ok(Some("second".into())));
 }

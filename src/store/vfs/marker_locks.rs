@@ -85,6 +85,15 @@ pub(crate) fn is_used_by_others(file: RawFd) -> bool {
     find_lock_of_other_process(file, None).is_some()
 }
 
+/// Takes SQLite's exclusive lock on the token file, until the process closes that. Returns `false` if any connection has
+/// the file open in WAL mode, or if the descriptor is read-only.
+pub(crate) fn try_lock_exclusively(file: RawFd) -> bool {
+    /// SQLite file format, 1.4: the lock-byte page.
+    const LOCK_BYTES_START: i64 = 1 << 30;
+    const LOCK_BYTES_LENGTH: i64 = 512;
+    fcntl_lock(file, libc::F_SETLK, libc::F_WRLCK, LOCK_BYTES_START, LOCK_BYTES_LENGTH).is_ok()
+}
+
 fn fcntl_lock(
     file: RawFd,
     command: libc::c_int,

@@ -182,6 +182,26 @@ fn find_wal_files_of_other_processes(
     }
 }
 
+/// Returns whether other processes have the token file open with the WAL of the name `token`, even if that was deleted
+/// since. Fails if they have it open with the WAL of another name.
+pub(crate) fn is_wal_used_by_others(file: RawFd, token: &Path) -> Result<bool, WalConflict> {
+    match find_wal_files_of_other_processes(file, token, &wal_paths_of(token)) {
+        Ok((pair, _)) => Ok(pair.is_some()),
+        Err(WalConflict::WalUnlinked(_)) => Ok(true),
+        Err(conflict) => Err(conflict),
+    }
+}
+
+/// Returns whether a connection of this process has opened a WAL of this token file, and so holds locks on it.
+pub(crate) fn is_open_in_this_process(file: FileId) -> bool {
+    connections().iter().any(|entry| entry.file == file)
+}
+
+/// Returns whether this connection has opened a WAL and its index.
+pub(super) fn has_wal_index(connection: usize) -> bool {
+    connections().iter().any(|entry| entry.connection == connection && entry.pair.is_some())
+}
+
 /// Takes a byte-range lock that tells other processes which WAL and WAL index this connection uses. Fails if another
 /// process has opened different ones. Called after the WAL index is opened and before it is read.
 pub(crate) fn advertise_wal_files(connection: usize, file: RawFd) -> Result<(), WalConflict> {

@@ -173,29 +173,34 @@ fn remember_conflict_and_check_ok(outcome: std::result::Result<(), WalConflict>)
 /// Returns and clears this thread's last WAL conflict, as an error. A conflict means that the token file could not be
 /// opened because another process uses it with a different WAL or path.
 pub(crate) fn last_wal_conflict() -> Option<Error> {
-    let conflict = LAST_CONFLICT.take()?;
-    let process = |number: i32| match number {
-        0 => "a process in another container or on another host".to_owned(),
-        number => format!("process {number}"),
-    };
-    Some(match conflict {
-        WalConflict::WalUnlinked(number) => location::report_setup_error(
-            Error::DeviceRemoved,
-            format!(
-                "the token's -wal or -shm file was removed while {} was using it: restart that process; no data \
-                 is lost",
-                process(number)
+    LAST_CONFLICT.take().map(WalConflict::into_error)
+}
+
+impl WalConflict {
+    pub(crate) fn into_error(self) -> Error {
+        let process = |number: i32| match number {
+            0 => "a process in another container or on another host".to_owned(),
+            number => format!("process {number}"),
+        };
+        match self {
+            WalConflict::WalUnlinked(number) => location::report_setup_error(
+                Error::DeviceRemoved,
+                format!(
+                    "the token's -wal or -shm file was removed while {} was using it: restart that process; no data \
+                     is lost",
+                    process(number)
+                ),
             ),
-        ),
-        WalConflict::OtherName(number) => location::report_setup_error(
-            Error::TokenNotRecognized,
-            format!(
-                "{} has the token file open under another name: using two names would corrupt it, so give all \
-                 programs the same path",
-                process(number)
+            WalConflict::OtherName(number) => location::report_setup_error(
+                Error::TokenNotRecognized,
+                format!(
+                    "{} has the token file open under another name: using two names would corrupt it, so give all \
+                     programs the same path",
+                    process(number)
+                ),
             ),
-        ),
-    })
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Tests that the token file is complete by itself after programs that never call C_Finalize.
 
 use super::TokenFixture;
-use pkcs11_tests::cli::RunCommand;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::service::Service;
 
 impl TokenFixture {
@@ -51,4 +51,25 @@ fn service_keeps_the_wal() {
     let mut client = fixture.start_program(&service.client);
     fixture.create_object(&mut client);
     assert_ne!(fixture.wal_length(), 0);
+}
+
+/// A copy that replaces only the token file leaves the WAL of the former one.
+#[test]
+fn foreign_wal_is_refused_with_a_command_that_helps() {
+    let mut fixture = TokenFixture::new();
+    let mut program = fixture.start_program(&fixture.config);
+    fixture.fill_wal(&mut program);
+    program.kill();
+    let wal = std::fs::read(fixture.path("token.db-wal")).expect("the WAL");
+    let mut program = fixture.start_program(&fixture.config);
+    fixture.create_object(&mut program);
+    program.finish();
+    std::fs::write(fixture.path("token.db-wal"), &wal).expect("the WAL");
+
+    let refusal = fixture.build_cli_command(&fixture.config, &["status"]).expect_failure();
+    let advice = refusal.split('`').find(|part| part.ends_with("resolve-wal")).expect(&refusal);
+    let output = cli::program().args(&cli::words(advice)[1..]).expect_success();
+    cli::assert_contains(&output, "Set the WAL aside");
+    assert_eq!(std::fs::read(fixture.path("token.db-wal.set-aside-1")).ok(), Some(wal));
+    fixture.assert_token_intact();
 }

@@ -1,0 +1,272 @@
+//! Decides whether a filled WAL that no process is using may be applied to the token file beside it.
+//!
+//! Such a WAL normally holds acknowledged changes, so it is applied unless it is provably *foreign*: the token file is
+//! sound by itself, and with the WAL it is unsound or lacks some of its own history. That happens when a file tool has
+//! replaced only one of the two. The token then does not open, because either file may hold a withdrawal that the other
+//! lacks, and a person chooses between them. Checking writes nothing.
+
+use super::connection::{self, io_error, sql_error};
+use super::digest::StateRow;
+use super::encryption::{StoreKeys, decrypt_audit_line};
+use super::inspection::InspectedFile;
+use super::new_file::create_file;
+use super::reader::{WAL_SUFFIX, find_unreadable_wal_file, sidecar_path};
+use super::vfs::WalConflict;
+use super::{audit_table, change_log, key_slot, lineage, location, sync_parent_directory, verify};
+use rusqlite::{Connection, OpenFlags};
+use std::fs;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::format::hex;
+use strongroom_base::path::{parent_directory, quoted};
+use strongroom_model::audit::{AuditEntry, AuditTip, hash_line};
+use strongroom_model::config::SlotConfig;
+
+/// How often a check is repeated if other processes change the files while it runs.
+const MAX_CHECK_ATTEMPTS: u32 = 20;
+
+/// What a process finds before it opens a token file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WalState {
+    /// The WAL is empty, or running processes are using it.
+    Current,
+    /// A process has left the WAL, and it may be applied.
+    LeftOver,
+    /// The WAL cannot be checked, because the token file is in use under another name.
+    Unchecked(WalConflict),
+}
+
+/// Returns `TokenNotRecognized`, with the command that helps, if the WAL is foreign.
+pub(crate) fn check(file: &InspectedFile<'_>, config: &SlotConfig) -> Result<WalState> {
+    for _ in 0..MAX_CHECK_ATTEMPTS {
+        let before = list_modifications(file.path);
+        // Opening the token reports an unreadable WAL.
+        if is_wal_empty(file.path) || find_unreadable_wal_file(file.path).is_some() {
+            return Ok(WalState::Current);
+        }
+        match file.is_wal_in_use() {
+            Ok(true) => return Ok(WalState::Current),
+            Ok(false) => {}
+            Err(conflict) => return Ok(WalState::Unchecked(conflict)),
+        }
+        let verdict = without_error_logging(|| judge(file.path, config));
+        // The check holds no lock, so another process may have applied the WAL in the middle of it.
+        let is_settled = || file.is_wal_in_use() == Ok(false) && list_modifications(file.path) == before;
+        match verdict {
+            Ok(Verdict::MayBeApplied) => return Ok(WalState::LeftOver),
+            _ if !is_settled() => {}
+            Ok(Verdict::Foreign(evidence)) => {
+                return Err(build_foreign_wal_error(file.path, config, evidence));
+            }
+            // Again, to log the reason.
+            Err(_) => drop(judge(file.path, config)?),
+        }
+    }
+    Err(Error::FunctionFailed
+        .because(format_args!("{}: other programs keep changing the token's files", file.path.display())))
+}
+
+pub(crate) fn is_wal_empty(token: &Path) -> bool {
+    match fs::metadata(sidecar_path(token, WAL_SUFFIX)) {
+        Ok(wal) => wal.len() == 0,
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+    }
+}
+
+/// Returns whether the WAL certainly continues the token file. This needs no key. No connection of this process may have
+/// the file open.
+pub(crate) fn is_known_to_continue(token: &Path) -> bool {
+    without_error_logging(|| {
+        open_views(token).is_ok_and(|[alone, with_wal]| lineage::proves_continuation(&alone, &with_wal))
+    })
+}
+
+/// Root's SQLite gives the WAL its owner again whenever it opens it, so the times of the last status change are no use.
+fn list_modifications(token: &Path) -> [Option<(u64, std::time::SystemTime)>; 2] {
+    ["", WAL_SUFFIX].map(|suffix| {
+        let file = fs::metadata(sidecar_path(token, suffix)).ok()?;
+        Some((file.len(), file.modified().ok()?))
+    })
+}
+
+/// Opens the token file without its WAL, and with it.
+fn open_views(token: &Path) -> Result<[Connection; 2]> {
+    Ok([connection::open_without_locks(token, false)?, connection::open_without_locks(token, true)?])
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    MayBeApplied,
+    Foreign(Evidence),
+}
+
+/// What is wrong with the token if a foreign WAL is applied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Evidence {
+    Damage,
+    LostHistory,
+}
+
+/// Fails if the seal key opens the token neither with the WAL nor without it.
+fn judge(token: &Path, config: &SlotConfig) -> Result<Verdict> {
+    let [alone, with_wal] = open_views(token)?;
+    if lineage::proves_continuation(&alone, &with_wal) {
+        return Ok(Verdict::MayBeApplied);
+    }
+    let with_wal = TokenView::open(&with_wal, config);
+    // An interrupted checkpoint leaves a token file that is sound only with its WAL.
+    let Ok(alone) = TokenView::open(&alone, config) else { return with_wal.map(|_| Verdict::MayBeApplied) };
+    let evidence = match &with_wal {
+        Ok(with_wal) if with_wal.is_sound()? => {
+            with_wal.lacks_history_of(&alone)?.then_some(Evidence::LostHistory)
+        }
+        _ => Some(Evidence::Damage),
+    };
+    match evidence {
+        Some(evidence) if alone.is_sound()? => Ok(Verdict::Foreign(evidence)),
+        _ => with_wal.map(|_| Verdict::MayBeApplied),
+    }
+}
+
+/// An unsealed token, with or without its WAL.
+struct TokenView<'a> {
+    connection: &'a Connection,
+    keys: StoreKeys,
+    log: AuditTip,
+    /// The positions in the change log, which keep growing when the token is reinitialised or restored.
+    changes: RangeInclusive<u64>,
+}
+
+impl<'a> TokenView<'a> {
+    fn open(connection: &'a Connection, config: &SlotConfig) -> Result<TokenView<'a>> {
+        let keys = key_slot::unseal(connection, config)?;
+        let log = StateRow::load(connection, &keys)?.log;
+        Ok(TokenView { connection, keys, log, changes: change_log::positions(connection)? })
+    }
+
+    fn is_sound(&self) -> Result<bool> {
+        let report = verify::verify(self.connection, &self.keys, &mut |_, _| {});
+        match report.and_then(|report| Ok(report.faults.is_empty() && self.is_audit_log_whole()?)) {
+            Err(Error::HostMemory) => Err(Error::HostMemory),
+            is_sound => Ok(is_sound.unwrap_or(false)),
+        }
+    }
+
+    /// Returns whether the entries that were not pruned form one chain, which ends where the state row says.
+    fn is_audit_log_whole(&self) -> Result<bool> {
+        let mut end: Option<AuditTip> = None;
+        let mut is_chained = true;
+        audit_table::export_audit_lines(self.connection, &mut |sequence, body| {
+            let line = decrypt_audit_line(&self.keys, sequence, &body).ok_or(Error::DeviceError)?;
+            let follows = |end: AuditTip| {
+                sequence == end.sequence + 1
+                    && AuditEntry::parse(&line).is_none_or(|entry| entry.previous == hex(&end.hash))
+            };
+            is_chained &= end.is_none_or(follows);
+            end = Some(AuditTip { sequence, hash: hash_line(&line) });
+            Ok(())
+        })?;
+        Ok(is_chained && end.unwrap_or_default() == self.log)
+    }
+
+    /// Returns whether something that has happened to `earlier` has provably not happened to this token.
+    fn lacks_history_of(&self, earlier: &TokenView<'_>) -> Result<bool> {
+        // A reinitialisation or a restore replaces the audit log, and clears the change log.
+        if self.changes.start() > earlier.changes.end() {
+            return Ok(false);
+        }
+        // The entry is missing if the log was pruned.
+        let line = audit_table::read_audit_line(self.connection, &self.keys, earlier.log.sequence)?;
+        Ok(self.changes.end() < earlier.changes.end()
+            || self.log.sequence < earlier.log.sequence
+            || line.is_some_and(|line| hash_line(&line) != earlier.log.hash))
+    }
+}
+
+fn build_foreign_wal_error(token: &Path, config: &SlotConfig, evidence: Evidence) -> Error {
+    let selection = match (&config.drop_in, &config.source) {
+        (Some(_), _) => format!("--softhsm2-token {}", quoted(parent_directory(token))),
+        (None, Some(source)) => format!("--config {} --slot {}", quoted(source), config.id),
+        (None, None) => format!("--slot {}", config.id),
+    };
+    let (effect, alternative) = match evidence {
+        Evidence::Damage => ("damage the token", ""),
+        Evidence::LostHistory => ("undo some of its changes", ", or add --apply to keep those instead"),
+    };
+    let reason = format!(
+        "{0}{WAL_SUFFIX} belongs to another state of the token than {0}, and would {effect}; both are unchanged. If you \
+         have copied only one of them, copy the other too. Otherwise run `strongroom {selection} slot resolve-wal` to \
+         set the WAL's changes aside{alternative}",
+        token.display()
+    );
+    location::report_setup_error(Error::TokenNotRecognized, reason)
+}
+
+/// Which of the two files of a foreign pair prevails.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum WalRemedy {
+    SetAside,
+    /// Possible only if the token is sound with the WAL.
+    Apply,
+}
+
+/// Carries out `remedy` if the WAL is foreign. Returns the file that keeps what was given up, or `None` if the WAL is
+/// not foreign.
+pub(crate) fn resolve(
+    file: &InspectedFile<'_>,
+    config: &SlotConfig,
+    remedy: WalRemedy,
+) -> Result<Option<PathBuf>> {
+    let token = file.path;
+    if is_wal_empty(token) || file.is_wal_in_use() == Ok(true) {
+        return Ok(None);
+    }
+    let Ok(Verdict::Foreign(evidence)) = without_error_logging(|| judge(token, config)) else {
+        return check(file, config).map(|_| None);
+    };
+    if !file.try_lock() {
+        return Err(Error::TokenWriteProtected.because(format_args!(
+            "{}: the file is read-only, or a program has it open under another name",
+            token.display()
+        )));
+    }
+    let wal = sidecar_path(token, WAL_SUFFIX);
+    match (remedy, evidence) {
+        (WalRemedy::SetAside, _) => {
+            let kept = choose_unused_name(&wal);
+            let moved = fs::rename(&wal, &kept).and_then(|()| sync_parent_directory(&kept));
+            moved.map(|()| Some(kept)).map_err(|error| io_error(&wal, &error))
+        }
+        (WalRemedy::Apply, Evidence::Damage) => {
+            Err(Error::FunctionFailed.because("the WAL would damage the token, so it can only be set aside"))
+        }
+        (WalRemedy::Apply, Evidence::LostHistory) => {
+            let kept = choose_unused_name(token);
+            copy_durably(token, &kept).map_err(|error| io_error(&kept, &error))?;
+            apply(token).map(|()| Some(kept))
+        }
+    }
+}
+
+fn choose_unused_name(path: &Path) -> PathBuf {
+    let names = (1..).map(|number| sidecar_path(path, &format!(".set-aside-{number}")));
+    names.into_iter().find(|name| name.symlink_metadata().is_err()).unwrap_or_default()
+}
+
+fn copy_durably(from: &Path, to: &Path) -> std::io::Result<()> {
+    let draft = super::Draft::beside(to);
+    let mut copy = create_file(&draft.0, 0o600, Some(from))?;
+    std::io::copy(&mut fs::File::open(from)?, &mut copy)?;
+    copy.sync_all().and_then(|()| draft.link(to))
+}
+
+fn apply(token: &Path) -> Result<()> {
+    let mut connection = connection::open_with_vfs(token, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    connection.pragma_query_value(None, "schema_version", |_| Ok(())).map_err(sql_error)?;
+    if connection::truncate_wal(&mut connection, Duration::ZERO) {
+        return Ok(());
+    }
+    Err(Error::FunctionFailed.because("the WAL cannot be written to the token file: check the free space"))
+}
