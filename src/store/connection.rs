@@ -5,10 +5,11 @@
 //! do not incur this cost.
 
 use super::checkpoints::READER_TIMEOUT;
+use super::lineage::LineageUpdate;
 use super::{busy, vfs};
 use rusqlite::config::DbConfig;
 use rusqlite::ffi::SQLITE_IOERR_SHMSIZE;
-use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
+use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, Transaction, TransactionBehavior};
 use std::cell::Cell;
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -174,8 +175,12 @@ pub(crate) fn set_checkpoint_threshold(connection: &Connection, bulk: bool) -> R
 
 /// Syncs the WAL to disk, which makes all earlier unsynced commits durable.
 pub(crate) fn sync_wal(connection: &Connection) -> Result<()> {
-    // Commit a no-op update. Syncing this commit also makes all earlier commits in the WAL durable.
-    connection.execute("UPDATE meta SET value = value WHERE name = 'state'", []).map(drop).map_err(sql_error)
+    // Syncing another commit also makes the earlier ones durable. SQLite writes nothing for an update that changes no
+    // byte, so this one counts itself.
+    let transaction =
+        Transaction::new_unchecked(connection, TransactionBehavior::Immediate).map_err(sql_error)?;
+    LineageUpdate::begin(&transaction)?.write(&transaction)?;
+    transaction.commit().map_err(sql_error)
 }
 
 /// Closes a SQLite connection without checkpointing the WAL. This is used before `fork()`, where a checkpoint would

@@ -25,3 +25,12 @@ fn reader_postpones_the_checkpoint_with_a_warning_and_fails_no_write() {
     assert_eq!(wal_length(&config), 0);
     assert_eq!(read_text(&store, 2), Ok(Some("second".into())));
 }
+
+/// SQLite syncs the WAL only for a commit that writes to it.
+#[test]
+fn syncing_the_wal_commits_a_frame() {
+    let (_directory, config, store) = create_test_store();
+    let connection = store.connector.writer().unwrap();
+    connection::sync_wal(&connection).unwrap();
+    assert_ne!(wal_length(&config), 0);
+}
