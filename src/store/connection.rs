@@ -125,6 +125,19 @@ pub(crate) fn open_with_vfs(path: &Path, flags: OpenFlags) -> Result<Connection>
     Ok(connection)
 }
 
+/// Opens a connection that may write, and therefore also checkpoints when it closes last.
+pub(crate) fn open_for_writing(path: &Path, keeps_side_files: bool) -> Result<Connection> {
+    let connection = open_with_vfs(path, OpenFlags::SQLITE_OPEN_READ_WRITE | CONNECTION_FLAGS)?;
+    // With any limit, SQLite also truncates a WAL that it keeps.
+    connection
+        .pragma_update(None, "journal_size_limit", DEFAULT_CHECKPOINT_PAGES * 4096)
+        .map_err(sql_error)?;
+    if keeps_side_files {
+        vfs::keep_side_files(&connection);
+    }
+    Ok(connection)
+}
+
 /// Opens a read-only connection that takes no locks, uses no WAL index and never changes a file. Closing one that reads
 /// the WAL releases this process's POSIX locks on the token file.
 pub(crate) fn open_without_locks(path: &Path, with_wal: bool) -> Result<Connection> {

@@ -1,10 +1,9 @@
 //! Opens read and write connections to the token file on demand.
 
 use super::connection::{
-    CONNECTION_FLAGS, DEFAULT_CHECKPOINT_PAGES, build_sqlite_uri, io_error, is_wal_unavailable,
-    open_with_vfs, open_without_locks, sql_error, truncate_wal, wait_for_writer,
+    CONNECTION_FLAGS, build_sqlite_uri, io_error, is_wal_unavailable, open_for_writing, open_with_vfs,
+    open_without_locks, sql_error, truncate_wal, wait_for_writer,
 };
-use super::drop_in_files::DropInFiles;
 use super::inspection::{InspectedFile, exclude_inspections};
 use super::leftover_wal::{self, WalRemedy, WalState};
 use super::library_claim::LibraryClaim;
@@ -13,7 +12,7 @@ use super::new_file::{create_directory, create_file};
 use super::reader::{self, ReadConnection, TokenFilesSnapshot, write_access_error};
 use super::reserve::DiskReserve;
 use super::temp_file::check_no_leftover_wal;
-use super::{format, vfs};
+use super::{format, side_files, vfs};
 use crate::Draft;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
@@ -47,8 +46,6 @@ pub(crate) struct Connector {
     /// This library's claim on the token file. It prevents a second copy of the library, loaded into the same process,
     /// from opening the file.
     claim: LibraryClaim,
-    /// Dropped after the claim, whose end removes the WAL.
-    drop_in_files: Option<DropInFiles>,
 }
 
 impl Connector {
@@ -129,13 +126,12 @@ impl Connector {
         let resolved_path = strongroom_base::real_path::real_path(path).unwrap_or_else(|_| path.to_owned());
         let (is_reader_read_only, write_denied) = (AtomicBool::new(false), AtomicBool::new(false));
         Connector {
-            drop_in_files: config.drop_in.as_ref().map(|_| DropInFiles::new(&resolved_path)),
             config: config.clone(),
             resolved_path,
             file: None,
             is_reader_read_only,
             write_denied,
-            claim: LibraryClaim::default(),
+            claim: LibraryClaim::new(config.drop_in.is_some()),
         }
     }
 
@@ -167,7 +163,7 @@ impl Connector {
     }
 
     pub(crate) fn is_drop_in(&self) -> bool {
-        self.drop_in_files.is_some()
+        self.config.drop_in.is_some()
     }
 
     /// The file's path with symlinks resolved. SQLite's sidecar files and the [`DiskReserve`] are next to it.
@@ -206,25 +202,26 @@ impl Connector {
         Ok(InspectedFile::open(&self.resolved_path))
     }
 
-    /// Checks the WAL before a connection is opened, because SQLite would apply any WAL.
-    fn check_wal(&self) -> Result<WalState> {
-        if self.is_wal_empty() {
+    /// Checks the side files before a connection is opened, because SQLite would apply any WAL.
+    fn prepare_side_files(&self) -> Result<WalState> {
+        if self.is_wal_empty() && side_files::list_unusable(&self.resolved_path).is_empty() {
             return Ok(WalState::Current);
         }
-        match self
-            .inspect()?
-            .map_or(Ok(WalState::Current), |file| leftover_wal::check(&file, &self.config))?
-        {
-            WalState::Unchecked(conflict) => Err(conflict.into_error()),
-            state => Ok(state),
+        let Some(file) = self.inspect()? else { return Ok(WalState::Current) };
+        let state = leftover_wal::check(&file, &self.config)?;
+        if let WalState::Unchecked(conflict) = state {
+            return Err(conflict.into_error());
         }
+        side_files::replace_unusable(&file);
+        Ok(state)
     }
 
-    fn connect(&self, file: &Path, mode: OpenFlags) -> Result<Connection> {
-        self.connect_with(|| open_with_vfs(file, mode | CONNECTION_FLAGS))
+    fn connect_for_writing(&self) -> Result<Connection> {
+        let keeps_side_files = side_files::are_kept(&self.resolved_path, self.is_drop_in());
+        self.connect(|| open_for_writing(&self.config.path, keeps_side_files))
     }
 
-    fn connect_with(&self, open: impl FnOnce() -> Result<Connection>) -> Result<Connection> {
+    fn connect(&self, open: impl FnOnce() -> Result<Connection>) -> Result<Connection> {
         self.claim()?;
         let mut connection = open()?;
         connection.busy_handler(Some(wait_for_writer)).map_err(sql_error)?;
@@ -238,7 +235,7 @@ impl Connector {
     /// Opens a read connection to the token file, with write access if possible and read-only otherwise. It also works
     /// on a full or read-only disk.
     pub(crate) fn reader(&self) -> Result<ReadConnection> {
-        let wal = self.check_wal()?;
+        let wal = self.prepare_side_files()?;
         let may_write = write_access_error(&self.resolved_path).is_none();
         let as_writer = if may_write { self.open_reader_with_write_access(wal)? } else { None };
         self.is_reader_read_only.store(as_writer.is_none(), Ordering::Relaxed);
@@ -250,14 +247,13 @@ impl Connector {
     /// Opens a reader with write access. Returns `None` if SQLite lacks the space or permission to create the WAL
     /// index.
     fn open_reader_with_write_access(&self, wal: WalState) -> Result<Option<ReadConnection>> {
-        let mut connection = self.connect(&self.config.path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+        let mut connection = self.connect_for_writing()?;
         let probe = first_read(&connection);
         if probe.is_err()
             && let Some(refusal) = vfs::last_wal_conflict()
         {
             return Err(refusal);
         }
-        self.drop_in_files.iter().for_each(DropInFiles::share_with_group);
         if probe.is_ok() && wal == WalState::LeftOver {
             // This process may not write at all, and the next one would have to check the WAL again.
             truncate_wal(&mut connection, Duration::ZERO);
@@ -297,7 +293,7 @@ impl Connector {
         if !needs_index && files.is_next_change_detectable() {
             return Ok(Some(ReadConnection::with_metadata_snapshot(
                 &self.resolved_path,
-                self.connect_with(|| open_without_locks(&self.resolved_path, files.has_wal_content()))?,
+                self.connect(|| open_without_locks(&self.resolved_path, files.has_wal_content()))?,
                 files,
             )));
         }
@@ -318,7 +314,8 @@ impl Connector {
         // `readonly_shm=1` stops SQLite from creating a WAL index file, which other users' processes might lack
         // permission to write.
         let file = build_sqlite_uri(&self.resolved_path, "readonly_shm=1");
-        let connection = self.connect(&file, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+        let connection =
+            self.connect(|| open_with_vfs(&file, OpenFlags::SQLITE_OPEN_READ_ONLY | CONNECTION_FLAGS))?;
         let _guard = exclude_inspections();
         let reader = ReadConnection::with_shared_index(&self.resolved_path, connection);
         Ok(reader.read(|_| Ok(())).is_some().then_some(reader))
@@ -326,7 +323,7 @@ impl Connector {
 
     /// Returns whether the WAL is empty or absent. If so, it cannot contain data left behind by a killed process.
     pub(crate) fn is_wal_empty(&self) -> bool {
-        leftover_wal::is_wal_empty(&self.resolved_path)
+        reader::is_wal_empty(&self.resolved_path)
     }
 
     /// Opens a write connection. Returns `TokenWriteProtected` if this process has no write access.
@@ -337,21 +334,19 @@ impl Connector {
         if self.read_only() {
             return Err(Error::TokenWriteProtected);
         }
-        self.check_wal()?;
-        let connection = self.connect(&self.config.path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+        self.prepare_side_files()?;
+        let connection = self.connect_for_writing()?;
         first_read(&connection).map_err(sql_error)?;
         connection
             .execute_batch(&format!(
                 "PRAGMA cache_size = -4000; PRAGMA cache_spill = OFF; PRAGMA synchronous = FULL; \
                  PRAGMA secure_delete = ON; \
                  PRAGMA trusted_schema = OFF; \
-                 PRAGMA journal_size_limit = {}; PRAGMA max_page_count = {};",
-                DEFAULT_CHECKPOINT_PAGES * 4096,
+                 PRAGMA max_page_count = {};",
                 vfs::MAX_DATABASE_PAGES
             ))
             .map_err(sql_error)?;
         format::prepare_writer(&connection)?;
-        self.drop_in_files.iter().for_each(DropInFiles::share_with_group);
         Ok(connection)
     }
 }

@@ -39,6 +39,10 @@ impl InspectedFile<'_> {
         Some(InspectedFile { path, file: file.and_then(avoid_standard_streams).ok()?, _guard: guard })
     }
 
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
     /// Returns whether other processes use the file with this name's WAL. Fails if they use it with another name's.
     pub(crate) fn is_wal_in_use(&self) -> Result<bool, WalConflict> {
         vfs::is_wal_used_by_others(self.file.as_raw_fd(), self.path)

@@ -9,11 +9,11 @@ use super::connection::{self, io_error, sql_error};
 use super::digest::StateRow;
 use super::encryption::{StoreKeys, decrypt_audit_line};
 use super::inspection::InspectedFile;
-use super::new_file::create_file;
-use super::reader::{WAL_SUFFIX, find_unreadable_wal_file, sidecar_path};
+use super::reader::{WAL_SUFFIX, access_error, is_wal_empty, sidecar_path};
 use super::vfs::WalConflict;
-use super::{audit_table, change_log, key_slot, lineage, location, sync_parent_directory, verify};
-use rusqlite::{Connection, OpenFlags};
+use super::{Draft, audit_table, change_log, key_slot, lineage, location, sync_parent_directory, verify};
+use rusqlite::Connection;
+use rustix::fs::Access;
 use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,9 @@ pub(crate) fn check(file: &InspectedFile<'_>, config: &SlotConfig) -> Result<Wal
     for _ in 0..MAX_CHECK_ATTEMPTS {
         let before = list_modifications(file.path);
         // Opening the token reports an unreadable WAL.
-        if is_wal_empty(file.path) || find_unreadable_wal_file(file.path).is_some() {
+        if is_wal_empty(file.path)
+            || access_error(&sidecar_path(file.path, WAL_SUFFIX), Access::READ_OK).is_some()
+        {
             return Ok(WalState::Current);
         }
         match file.is_wal_in_use() {
@@ -66,13 +68,6 @@ pub(crate) fn check(file: &InspectedFile<'_>, config: &SlotConfig) -> Result<Wal
     }
     Err(Error::FunctionFailed
         .because(format_args!("{}: other programs keep changing the token's files", file.path.display())))
-}
-
-pub(crate) fn is_wal_empty(token: &Path) -> bool {
-    match fs::metadata(sidecar_path(token, WAL_SUFFIX)) {
-        Ok(wal) => wal.len() == 0,
-        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
-    }
 }
 
 /// Returns whether the WAL certainly continues the token file. This needs no key. No connection of this process may have
@@ -244,7 +239,9 @@ pub(crate) fn resolve(
         }
         (WalRemedy::Apply, Evidence::LostHistory) => {
             let kept = choose_unused_name(token);
-            copy_durably(token, &kept).map_err(|error| io_error(&kept, &error))?;
+            Draft::copy_of(file.file(), token)
+                .and_then(|copy| copy.link(&kept))
+                .map_err(|error| io_error(&kept, &error))?;
             apply(token).map(|()| Some(kept))
         }
     }
@@ -255,15 +252,8 @@ fn choose_unused_name(path: &Path) -> PathBuf {
     names.into_iter().find(|name| name.symlink_metadata().is_err()).unwrap_or_default()
 }
 
-fn copy_durably(from: &Path, to: &Path) -> std::io::Result<()> {
-    let draft = super::Draft::beside(to);
-    let mut copy = create_file(&draft.0, 0o600, Some(from))?;
-    std::io::copy(&mut fs::File::open(from)?, &mut copy)?;
-    copy.sync_all().and_then(|()| draft.link(to))
-}
-
 fn apply(token: &Path) -> Result<()> {
-    let mut connection = connection::open_with_vfs(token, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    let mut connection = connection::open_for_writing(token, true)?;
     connection.pragma_query_value(None, "schema_version", |_| Ok(())).map_err(sql_error)?;
     if connection::truncate_wal(&mut connection, Duration::ZERO) {
         return Ok(());

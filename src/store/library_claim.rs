@@ -16,10 +16,9 @@
 //! other, and before a fork all connections are closed without a checkpoint. Each process therefore checks again after
 //! closing the file.
 
-use super::connection::open_with_vfs;
-use super::reader::{WAL_SUFFIX, sidecar_path};
-use super::{leftover_wal, vfs};
-use rusqlite::OpenFlags;
+use super::connection::open_for_writing;
+use super::reader::{WAL_SUFFIX, sidecar_path, write_access_error};
+use super::{leftover_wal, side_files, vfs};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::{self, File};
 use std::os::fd::{AsRawFd, IntoRawFd};
@@ -96,7 +95,10 @@ impl Drop for Marker {
 /// A shared reference to this library's claim on a token file. The claim stops a second loaded copy of the library from
 /// opening that file, and is released with its last reference.
 #[derive(Default)]
-pub(crate) struct LibraryClaim(Mutex<Option<ClaimRef>>);
+pub(crate) struct LibraryClaim {
+    held: Mutex<Option<ClaimRef>>,
+    is_drop_in: bool,
+}
 
 struct ClaimRef {
     name: String,
@@ -105,13 +107,17 @@ struct ClaimRef {
 }
 
 impl LibraryClaim {
+    pub(crate) fn new(is_drop_in: bool) -> LibraryClaim {
+        LibraryClaim { held: Mutex::default(), is_drop_in }
+    }
+
     /// Claims the token file at `path` for this loaded copy of the library. Returns `TokenNotRecognized` if another
     /// copy in the same process has already claimed it. A forked child must call this again.
     pub(crate) fn acquire(&self, path: &Path) -> Result<()> {
         // Succeed if the token file is missing: the caller's attempt to open it will give a clearer error.
         let Ok(file) = fs::metadata(path) else { return Ok(()) };
         let name = marker_name(file.dev(), file.ino());
-        let mut claim = locked(&self.0);
+        let mut claim = locked(&self.held);
         if claim.as_ref().is_some_and(|claim| claim.name == name && claim.marker.is_open()) {
             return Ok(());
         }
@@ -161,7 +167,8 @@ fn try_claim(name: &str) -> std::io::Result<Option<Marker>> {
 impl Drop for LibraryClaim {
     fn drop(&mut self) {
         // This library's SQLite connections through this claim are already closed, so the final WAL checkpoint can run.
-        release_claim(self.0.get_mut().unwrap_or_else(PoisonError::into_inner).take(), checkpoint_if_unused);
+        let claim = self.held.get_mut().unwrap_or_else(PoisonError::into_inner).take();
+        release_claim(claim, |path| checkpoint_if_unused(path, self.is_drop_in));
     }
 }
 
@@ -226,19 +233,23 @@ fn marker_name_prefix() -> String {
 /// the other as still using the file.
 const MAX_CHECKPOINT_ATTEMPTS: usize = 10;
 
-/// Checkpoints and removes the WAL of a token file that this process has just closed. Does nothing if another process is
-/// using the file, or if the WAL may be foreign.
-fn checkpoint_if_unused(path: &Path) {
+/// Does what SQLite does when its last connection closes, for a token file that this process has just closed. Does nothing
+/// if another process is using the file, or if the WAL may be foreign.
+fn checkpoint_if_unused(path: &Path, is_drop_in: bool) {
     let Ok(path) = &real_path(path) else { return };
+    if write_access_error(path).is_some() {
+        return;
+    }
+    let keeps_side_files = side_files::are_kept(path, is_drop_in);
     for _ in 0..MAX_CHECKPOINT_ATTEMPTS {
-        if !sidecar_path(path, WAL_SUFFIX).exists() || is_in_use(path) {
+        let Ok(wal) = sidecar_path(path, WAL_SUFFIX).metadata() else { return };
+        if wal.len() == 0 && keeps_side_files || is_in_use(path) {
             return;
         }
-        if !leftover_wal::is_wal_empty(path) && !leftover_wal::is_known_to_continue(path) {
+        if wal.len() > 0 && !leftover_wal::is_known_to_continue(path) {
             return;
         }
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let Ok(connection) = open_with_vfs(path, flags) else { return };
+        let Ok(connection) = open_for_writing(path, keeps_side_files) else { return };
         // Run a query, because SQLite checkpoints on close only if the connection has read the database.
         let read = connection.query_row("PRAGMA schema_version", [], |row| row.get::<_, i64>(0));
         if read.is_err() || connection.is_readonly("main").unwrap_or(true) {

@@ -2,6 +2,7 @@
 
 use super::file_system::{is_mounted_separately, network_file_system_of};
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+use rustix::io::Errno;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -36,6 +37,15 @@ pub(crate) fn file_id(path: &Path) -> std::io::Result<FileId> {
         Ok(file) => Ok((makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino)),
         // A seccomp filter may deny `statx`.
         Err(_) => fs::metadata(path).map(|file| (file.dev(), file.ino())),
+    }
+}
+
+/// Returns the number of a file's hard links, or 0 if it cannot be examined. Like [`file_id`], it asks for no timestamps.
+pub(crate) fn count_links(path: &Path) -> u64 {
+    match statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::NLINK) {
+        Ok(file) => file.stx_nlink.into(),
+        Err(Errno::NOENT) => 0,
+        Err(_) => fs::symlink_metadata(path).map_or(0, |file| file.nlink()),
     }
 }
 

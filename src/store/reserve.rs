@@ -7,11 +7,13 @@
 use super::connection::{self, FORK_LOCK, disk_full_error};
 use super::new_file::create_file;
 use super::reader::sidecar_path;
+use super::side_files::give_token_access;
 use super::{Store, WriteTransaction, change};
 use rustix::fs::{FallocateFlags, OFlags, fallocate, statvfs};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
 use std::io::ErrorKind;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, Result};
@@ -96,10 +98,9 @@ impl DiskReserve {
 
     /// Opens the file, creating it if needed with the same permissions as the token file.
     fn open_or_create(&self, token: &Path) -> std::io::Result<File> {
-        let mode = std::fs::metadata(token)?.mode() & 0o666;
-        match create_file(&self.path, mode, Some(token)) {
+        match create_file(&self.path, 0o600, None) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => self.open(),
-            result => result,
+            created => created.inspect(|file| give_token_access(token, file.as_fd())),
         }
     }
 

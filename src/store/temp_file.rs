@@ -1,9 +1,12 @@
 //! Temporary files for atomic creation: a new file is written under a temporary name in the target directory, then
 //! moved into place. This module generates the names, and removes temporary files left by killed processes.
 
+use super::new_file::create_file;
 use super::parent_directory;
+use super::side_files::give_token_access;
 use std::ffi::OsStr;
 use std::fs;
+use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,6 +19,15 @@ pub struct Draft(pub PathBuf);
 impl Draft {
     pub fn beside(target: &Path) -> Draft {
         Draft(temp_path_for(target))
+    }
+
+    /// Copies `source` durably to a draft beside the token file, with that file's owner and permissions.
+    pub(crate) fn copy_of(mut source: &fs::File, token: &Path) -> std::io::Result<Draft> {
+        let draft = Draft::beside(token);
+        let mut copy = create_file(&draft.0, 0o600, None)?;
+        std::io::copy(&mut source, &mut copy)?;
+        give_token_access(token, copy.as_fd());
+        copy.sync_all().map(|()| draft)
     }
 
     /// Replaces `target` atomically. That is durable if the file was synced.

@@ -5,7 +5,7 @@
 //! before it is acknowledged. Earlier writes are checkpointed as soon as a process notices the loss.
 
 use super::connection::{FORK_LOCK, truncate_wal};
-use super::{Store, vfs};
+use super::{Draft, Store, vfs};
 use rusqlite::Connection;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -103,18 +103,11 @@ impl Store {
                 name.display()
             );
         }
-        let copied =
-            copy_atomically(&log, &name).inspect_err(|error| log::warn!("{}: {error}", name.display()));
+        let copied = fs::File::open(&log)
+            .and_then(|wal| Draft::copy_of(&wal, self.connector.resolved_path())?.replace(&name))
+            .inspect_err(|error| log::warn!("{}: {error}", name.display()));
         if truncate_wal(connection, wait) && copied.is_ok() {
             let _ = fs::remove_file(&name);
         }
     }
-}
-
-/// Copies a file atomically: the copy is synced before it is renamed to `name`.
-fn copy_atomically(from: &Path, name: &Path) -> std::io::Result<()> {
-    let draft = super::Draft::beside(name);
-    fs::copy(from, &draft.0)?;
-    fs::File::open(&draft.0)?.sync_all()?;
-    draft.replace(name)
 }

@@ -96,6 +96,21 @@ fn database_file(connection: &rusqlite::Connection) -> Option<*mut ffi::sqlite3_
     }
 }
 
+/// Stops SQLite from deleting the WAL and its index if this connection is the last to close.
+pub(crate) fn keep_side_files(connection: &rusqlite::Connection) {
+    let mut is_kept: c_int = 1;
+    // SAFETY: the connection is open, and this operation reads one integer.
+    unsafe {
+        let argument = (&raw mut is_kept).cast();
+        ffi::sqlite3_file_control(
+            connection.handle(),
+            std::ptr::null(),
+            ffi::SQLITE_FCNTL_PERSIST_WAL,
+            argument,
+        );
+    }
+}
+
 /// `xOpen`: calls SQLite's implementation, then installs our I/O methods on database and WAL files.
 unsafe extern "C" fn open(
     _: *mut ffi::sqlite3_vfs,

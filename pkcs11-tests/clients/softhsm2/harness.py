@@ -1,10 +1,13 @@
 """The two products, each in a directory of its own, and as much of PKCS#11 as the tests need."""
+import contextlib
 import ctypes as c
 import os
 import re
 import shlex
+import signal
 import subprocess
 import tempfile
+import traceback
 import unittest
 from pathlib import Path
 
@@ -119,6 +122,32 @@ class Product:
     def log_in(self):
         self.start()
         self.open(self.slots()[0], "CKU_USER")
+
+    @contextlib.contextmanager
+    def running_program(self, account=None, work=lambda: None):
+        """Another process logs in and does the work. It is killed at the end, so it never finalises."""
+        ready, signal_ready = os.pipe()
+        if (child := os.fork()) == 0:
+            try:
+                if account:
+                    os.setgroups([])
+                    os.setgid(account)
+                    os.setuid(account)
+                self.log_in()
+                work()
+                os.write(signal_ready, b"!")
+                signal.pause()
+            finally:
+                traceback.print_exc()
+                os._exit(1)
+        os.close(signal_ready)
+        try:
+            assert os.read(ready, 1), "the program has failed"
+            yield
+        finally:
+            os.close(ready)
+            os.kill(child, signal.SIGKILL)
+            os.waitpid(child, 0)
 
     def find(self, **attributes):
         found = (ULONG * 1000)()

@@ -143,7 +143,7 @@ class Directories(Case):
             outcome(self.ours.log_in)
             os._exit(0)
         os.waitpid(child, 0)
-        self.sh(f"test -s tokens/*/token.db-wal; cp -r saved/* tokens; {SIGN}; strongroom --softhsm2-token one verify")
+        self.sh(f"test ! -s tokens/*/token.db-wal; cp -r saved/* tokens; {SIGN}; strongroom --softhsm2-token one verify")
 
     def test_another_owner_and_a_read_only_directory(self):
         self.ours.make_token()
@@ -253,7 +253,7 @@ class Directories(Case):
         ours.generate(token=True, value_len=32)
         shutil.copytree(ours.tokens, ours.home / "saved")
         self.sh(f"{TOOL} -O")
-        # This program exits without C_Finalize, so its key stays in the WAL.
+        # This program exits without C_Finalize.
         program = "from harness import *; p = Product(DROP_IN, Path.cwd()); p.log_in(); p.generate(token=True, value_len=32)"
         self.sh(f"DROP_IN={DROP_IN} PYTHONPATH={os.path.dirname(__file__)} /usr/bin/python3 -Bc '{program}'")
         ours.generate(token=True, value_len=32)
@@ -324,3 +324,30 @@ class Directories(Case):
             refusal = outcome(ours.call, "MessageSignInit", ours.session, mechanism("SHA256_HMAC"), second)
             if not begin.result() and not refusal:
                 self.assertNotEqual(ours.output_of("SignMessageNext", None, 0, b"x", 1), forbidden)
+
+    @unittest.skipUnless(os.geteuid() == 0, "needs several accounts")
+    def test_side_files_admit_whom_the_token_admits(self):
+        def as_account(account, script):
+            return self.sh(f"MODULE=$PWD/module.so setpriv --reuid={account} --regid={account} --clear-groups sh -c '{script}'")
+
+        self.ours.make_token()
+        self.sh("cp $MODULE module.so; chmod a+rx .; chown -R 7001:7001 tokens; setfacl -R -m u:7002:rwX tokens")
+        for creator in (0, 7001, 7002):
+            self.sh("rm tokens/*/token.db-*")
+            with self.ours.running_program(creator):
+                for account in (7001, 7002):
+                    as_account(account, GENERATE)
+        self.sh("setfacl -b tokens/*/token.db-*; chmod 600 tokens/*/token.db-*")
+        as_account(7001, GENERATE)
+
+    def test_no_file_vanishes_when_a_program_ends(self):
+        token = self.ours.make_token()
+        self.ours.log_in()
+        files = sorted(token.iterdir())
+        self.ours.stop()
+        self.assertEqual(sorted(token.iterdir()), files)
+
+    def test_tokens_that_differ_stop_sharing_their_side_files(self):
+        token = self.ours.make_token()
+        self.sh(f"{GENERATE}; cp -al tokens linked; cp {token}/token.db new; mv new {token}/token.db; {SIGN}")
+        self.assertEqual([(token / name).stat().st_nlink for name in ("token.db-wal", "token.db-shm")], [1, 1])

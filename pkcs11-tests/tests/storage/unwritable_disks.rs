@@ -204,7 +204,10 @@ fn unreadable_wal_makes_the_token_unavailable() {
     let fixture = DiskFixture::new(directory.path(), &["key"]);
     // SQLite's WAL and WAL index are created with the token file's current mode.
     let session = fixture.open();
-    generate_key(&fixture.module, session, "another").expect("key");
+    // An empty WAL need not be read.
+    while directory.path().join("token.db-wal").metadata().expect("the WAL").len() == 0 {
+        generate_key(&fixture.module, session, "another").expect("key");
+    }
     let config = fixture.read_only_user_config();
     let mut reader = Role::start(&config, "role_client");
     assert_eq!(reader.request(&format!("as {NOBODY_UID}")), CKR_OK_TEXT);
@@ -413,6 +416,39 @@ fn role_short_reserve() {
 }
 
 #[test]
+fn disk_that_is_too_full_for_a_checkpoint_loses_nothing() {
+    run_in_mount_namespace("role_no_space_for_a_checkpoint");
+}
+
+#[test]
+#[ignore = "runs in a namespace of its own"]
+fn role_no_space_for_a_checkpoint() {
+    let original = tempfile::tempdir().expect("temporary directory");
+    let _fixture = DiskFixture::new(original.path(), &[]);
+    let disk = tempfile::tempdir().expect("temporary directory");
+    mount(&["-t", "tmpfs", "-o", "size=16m,mode=700", "tmpfs"], disk.path());
+    let copy = disk.path().join("token");
+    let mut warnings = 0;
+    for free_bytes in (32 << 10..200 << 10).step_by(4 << 10) {
+        Command::new("cp").arg("-a").arg(original.path()).arg(&copy).expect_success();
+        fill_disk_leaving(disk.path(), free_bytes);
+        let created = command_in(&copy, "key create new --type RSA-2048").run();
+        std::fs::remove_file(disk.path().join("filler")).expect("filler");
+        if created.status.success() && copy.join("token.db-wal").metadata().is_ok_and(|wal| wal.len() > 0) {
+            cli::assert_contains(
+                &cli::combined_output(&created),
+                "disk is full): copy only both files together",
+            );
+            warnings += 1;
+        }
+        assert_eq!(command_in(&copy, "key info new").run().status.success(), created.status.success());
+        command_in(&copy, "verify").expect_success();
+        std::fs::remove_dir_all(&copy).expect("remove the copy");
+    }
+    assert!(warnings > 0, "no checkpoint has run out of space");
+}
+
+#[test]
 fn nearly_full_disk_reports_partial_changes() {
     run_in_mount_namespace("role_nearly_full_disk");
 }
@@ -445,8 +481,12 @@ fn fail_halfway(original: &Path, line: &str, is_changed: impl Fn(&Path) -> bool)
     let copy = disk.path().join("token");
     for free_bytes in (0..1 << 20).step_by(4 << 10) {
         Command::new("cp").arg("-a").arg(original).arg(&copy).expect_success();
+        // A reader keeps the command from emptying the WAL, so that each of its writes needs more space.
+        let reader = rusqlite::Connection::open(copy.join("token.db")).expect("open");
+        reader.execute_batch("BEGIN; SELECT count(*) FROM meta").expect("a read");
         fill_disk_leaving(disk.path(), free_bytes);
         let message = command_in(&copy, line).expect_failure();
+        drop(reader);
         std::fs::remove_file(disk.path().join("filler")).expect("filler");
         if is_changed(&copy) {
             command_in(&copy, line).expect_success();

@@ -293,6 +293,12 @@ pub(crate) fn is_only_user_of_unlinked_wal(wanted: impl Fn(FileId) -> bool) -> b
     })
 }
 
+/// Returns the token file's path, if `name` is that of a WAL or a WAL index.
+pub(super) fn token_of_side_file(name: &Path) -> Option<&Path> {
+    let strip = |suffix: &&str| name.as_os_str().as_bytes().strip_suffix(suffix.as_bytes());
+    WAL_FILE_SUFFIXES.iter().find_map(strip).map(|token| Path::new(OsStr::from_bytes(token)))
+}
+
 fn wal_paths_of(file: &Path) -> WalPaths {
     WAL_FILE_SUFFIXES.map(|suffix| {
         let mut name = file.as_os_str().to_owned();

@@ -3,10 +3,11 @@
 use super::shared_wal::{self, WalConflict};
 use super::{IO_METHODS, descriptors};
 use crate::location::{self, FileId};
+use crate::side_files;
 use rusqlite::ffi;
 use std::cell::Cell;
 use std::ffi::{CStr, CString, OsStr, c_char, c_int, c_void};
-use std::os::fd::RawFd;
+use std::os::fd::{BorrowedFd, RawFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use strongroom_base::error::Error;
@@ -54,13 +55,14 @@ pub(crate) unsafe fn may_open_wal(name: ffi::sqlite3_filename) -> bool {
 }
 
 /// Replaces `open` for all of SQLite's files. If a WAL or WAL index path no longer refers to the file in use, opens the
-/// file in use instead.
+/// file in use instead. SQLite itself would give those two files neither the token's group nor its ACL.
 unsafe extern "C" fn open_hook(path: *const c_char, flags: c_int, mode: c_int) -> c_int {
     // SAFETY: SQLite passes a NUL-terminated path.
     let name = Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(path) }.to_bytes()));
     let redirect = shared_wal::find_redirected_path(name)
         .and_then(|redirected| CString::new(redirected.into_os_string().into_vec()).ok());
-    descriptors::open_and_track(name, || match redirect {
+    let side_file_of = shared_wal::token_of_side_file(name).filter(|_| redirect.is_none());
+    let opened = descriptors::open_and_track(name, || match redirect {
         // SAFETY: SQLite's arguments are forwarded unchanged.
         None => unsafe { libc::open(path, flags, mode) },
         // SAFETY: `redirected` is a NUL-terminated path (a `/proc` link to an existing file), and the other arguments
@@ -68,7 +70,12 @@ unsafe extern "C" fn open_hook(path: *const c_char, flags: c_int, mode: c_int) -
         Some(redirected) => unsafe {
             libc::open(redirected.as_ptr(), flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_NOFOLLOW), mode)
         },
-    })
+    });
+    if let Some(token) = side_file_of.filter(|_| opened >= 0) {
+        // SAFETY: the descriptor was opened above, and SQLite has not received it yet.
+        side_files::give_token_access(token, unsafe { BorrowedFd::borrow_raw(opened) });
+    }
+    opened
 }
 
 /// Implements `xLock` for the database file, and fails if the application has closed one of the token's descriptors.
@@ -156,7 +163,7 @@ pub(super) unsafe fn raw_descriptor_of(file: *mut ffi::sqlite3_file) -> RawFd {
 /// Returns the device and inode of an open descriptor.
 pub(super) fn device_and_inode(descriptor: RawFd) -> Option<FileId> {
     // SAFETY: SQLite keeps the descriptor open for the duration of this call.
-    let descriptor = unsafe { std::os::fd::BorrowedFd::borrow_raw(descriptor) };
+    let descriptor = unsafe { BorrowedFd::borrow_raw(descriptor) };
     rustix::fs::fstat(descriptor).ok().map(|file| (file.st_dev, file.st_ino))
 }
 
