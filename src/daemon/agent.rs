@@ -24,7 +24,7 @@ pub fn run_agent(
     monitor: Option<SocketAddr>,
     is_standby: bool,
 ) -> CommandResult {
-    strongroom_store::keep_wal_until_close();
+    strongroom_store::become_service();
     let service = SystemdNotifier::default();
     let source = metrics::AgentMetricsSource { token, replication: service.metrics.clone() };
     monitor.map(|address| metrics_endpoint::serve(address, source)).transpose()?;

@@ -36,7 +36,7 @@ impl ProxySetup {
     pub fn run(self, print: fn(&[u8]) -> bool) -> CommandResult {
         let ProxySetup { config, slot, tls, memory, proxy_users } = self;
         service_log::start_service_log();
-        strongroom_store::keep_wal_until_close();
+        strongroom_store::become_service();
         let accounts = log_in_accounts(&slot, proxy_users, &config.allowed)?;
         for rule in
             config.allowed.iter().filter(|rule| accounts.iter().all(|one| one.has_key_for(rule) == Ok(false)))

@@ -31,7 +31,7 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub fn run_service(read_config: impl FnOnce() -> Result<Config, Failure>) -> CommandResult {
     crate::signals::allow_termination_of_first_process();
     undumpable::protect_memory()?;
-    strongroom_store::keep_wal_until_close();
+    strongroom_store::become_service();
     // Take over the sockets from systemd's socket activation before starting any child process, which would inherit
     // them.
     let mut sockets = socket::systemd_listeners().map_err(mark_as_config_error)?;

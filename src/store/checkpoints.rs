@@ -4,12 +4,13 @@
 //! the token file without its WAL, or pair it with another. So a program empties the WAL after its occasional writes,
 //! which costs three syncs. It keeps the WAL during a long run of writes, and a service always keeps it.
 //!
-//! The WAL is also emptied after each deletion, because it still holds the deleted data.
+//! The WAL is also emptied after each deletion, because it still holds the deleted data, and after every commit
+//! while the token file has several hard links (`hard_links.rs`).
 //!
 //! No write fails because the WAL cannot be emptied: its commit is durable, and later calls try again.
 
 use super::Store;
-use super::connection::{self, CheckpointFailure, FORK_LOCK};
+use super::connection::{CheckpointFailure, FORK_LOCK};
 use super::location::warn_once;
 use rusqlite::Connection;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +19,9 @@ use strongroom_base::lock::locked;
 
 /// How long a write waits for active readers to finish, so that the WAL can be emptied.
 pub(super) const READER_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The same, while the token file has several hard links. Programs under other names miss what stays in the WAL.
+const LINKED_FILE_READER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A write that follows a pause of this length begins a new run of writes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,18 +89,25 @@ impl Store {
 
     /// Empties the WAL if this commit calls for that, or an earlier attempt has failed.
     pub(super) fn checkpoint_after_commit(&self, connection: &mut Connection, commit: CommitContents) {
+        let is_linked = self.connector.has_several_links();
         let mut state = locked(&self.checkpoints);
-        let is_due = commit.is_durable
-            && !KEEPS_WAL.load(Ordering::Relaxed)
-            && (state.count_write(Instant::now()) || self.connector.is_drop_in());
+        let is_due = is_linked
+            || commit.is_durable
+                && !KEEPS_WAL.load(Ordering::Relaxed)
+                && (state.count_write(Instant::now()) || self.connector.is_drop_in());
         if commit.has_deletion {
             state.backlog = Backlog::DeletedData;
         } else if is_due {
             state.backlog = state.backlog.max(Backlog::Commits);
         }
-        let may_wait = commit.has_deletion || is_due && !state.was_blocked;
+        let wait = match is_due && !state.was_blocked {
+            true if is_linked => LINKED_FILE_READER_TIMEOUT,
+            true => READER_TIMEOUT,
+            false if commit.has_deletion => READER_TIMEOUT,
+            false => Duration::ZERO,
+        };
         drop(state);
-        let emptied = self.clear_backlog(connection, if may_wait { READER_TIMEOUT } else { Duration::ZERO });
+        let emptied = self.clear_backlog(connection, wait);
         if is_due && let Err(failure) = emptied {
             self.warn_of_incomplete_file(failure);
         }
@@ -129,7 +140,7 @@ impl Store {
         if let Some(writer) = self.writer.lock().as_mut()
             && !self.connector.is_wal_empty()
         {
-            connection::truncate_wal(&mut writer.connection, Duration::ZERO);
+            let _ = self.connector.empty_wal(&mut writer.connection, Duration::ZERO);
         }
     }
 
@@ -137,7 +148,7 @@ impl Store {
         if locked(&self.checkpoints).backlog == Backlog::None {
             return Ok(());
         }
-        let emptied = connection::try_truncate_wal(connection, wait);
+        let emptied = self.connector.empty_wal(connection, wait);
         let mut state = locked(&self.checkpoints);
         state.was_blocked = emptied.is_err();
         if emptied.is_ok() {

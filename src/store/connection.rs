@@ -6,6 +6,7 @@
 
 use super::checkpoints::READER_TIMEOUT;
 use super::lineage::LineageUpdate;
+use super::vfs::WalConflict;
 use super::{busy, vfs};
 use rusqlite::config::DbConfig;
 use rusqlite::ffi::SQLITE_IOERR_SHMSIZE;
@@ -16,7 +17,7 @@ use std::fmt::Display;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Rank, RwLock};
 pub(crate) use strongroom_base::path::file_error as io_error;
@@ -110,6 +111,33 @@ pub(crate) fn is_wal_unavailable(error: &rusqlite::Error) -> bool {
     let code = error.sqlite_error_code();
     matches!(code, Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::DiskFull))
         || error.sqlite_error().is_some_and(|error| WAL_INDEX_ERRORS.contains(&error.extended_code))
+}
+
+/// Why a connection was not opened. A conflict has not been reported yet, because the caller may get around it.
+pub(crate) enum OpenError {
+    Conflict(WalConflict),
+    Reported(Error),
+}
+
+impl OpenError {
+    pub(crate) fn into_error(self) -> Error {
+        match self {
+            OpenError::Conflict(conflict) => conflict.into_error(),
+            OpenError::Reported(error) => error,
+        }
+    }
+}
+
+impl From<WalConflict> for OpenError {
+    fn from(conflict: WalConflict) -> OpenError {
+        OpenError::Conflict(conflict)
+    }
+}
+
+impl From<Error> for OpenError {
+    fn from(error: Error) -> OpenError {
+        OpenError::Reported(error)
+    }
 }
 
 /// The flags of every connection to a token file, besides its access mode.
@@ -234,6 +262,22 @@ pub(crate) enum CheckpointFailure {
 ///
 /// `wait` is how long to wait for active readers, which still need the WAL.
 pub(crate) fn try_truncate_wal(
+    connection: &mut Connection,
+    wait: Duration,
+) -> std::result::Result<(), CheckpointFailure> {
+    let deadline = Instant::now() + wait;
+    loop {
+        match attempt_truncation(connection, deadline.saturating_duration_since(Instant::now())) {
+            // SQLite does not wait for another checkpoint, which may have begun before this connection's commit.
+            Err(CheckpointFailure::InUse) if Instant::now() < deadline => {
+                std::thread::sleep(Duration::from_millis(1))
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+fn attempt_truncation(
     connection: &mut Connection,
     wait: Duration,
 ) -> std::result::Result<(), CheckpointFailure> {

@@ -1,8 +1,8 @@
 //! Opens read and write connections to the token file on demand.
 
 use super::connection::{
-    CONNECTION_FLAGS, build_sqlite_uri, io_error, is_wal_unavailable, open_for_writing, open_with_vfs,
-    open_without_locks, sql_error, truncate_wal, wait_for_writer,
+    CONNECTION_FLAGS, CheckpointFailure, OpenError, build_sqlite_uri, io_error, is_wal_unavailable,
+    open_for_writing, open_with_vfs, open_without_locks, sql_error, try_truncate_wal, wait_for_writer,
 };
 use super::inspection::{InspectedFile, exclude_inspections};
 use super::leftover_wal::{self, WalRemedy, WalState};
@@ -12,7 +12,8 @@ use super::new_file::{create_directory, create_file};
 use super::reader::{self, ReadConnection, TokenFilesSnapshot, write_access_error};
 use super::reserve::DiskReserve;
 use super::temp_file::check_no_leftover_wal;
-use super::{format, side_files, vfs};
+use super::vfs::{FileSignal, WalConflict};
+use super::{checkpoints, format, hard_links, side_files, vfs};
 use crate::Draft;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
@@ -20,7 +21,7 @@ use rustix::io::Errno;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::SlotConfig;
 
@@ -32,6 +33,18 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 /// unusable if a writer was killed while updating it.
 const MAX_WAL_INDEX_ATTEMPTS: u32 = 50;
 
+/// How long a reader waits for a hard-linked file that is in use under another name to become complete, or free.
+const OTHER_NAME_TIMEOUT: Duration = Duration::from_secs(3);
+
+static IS_SERVICE: AtomicBool = AtomicBool::new(false);
+
+/// Makes this process keep the WAL, and refuse a token that it could only read because it is open under another name. A
+/// read-only token logs nothing, counts no wrong password and accepts no suspension.
+pub fn become_service() {
+    IS_SERVICE.store(true, Ordering::Relaxed);
+    checkpoints::keep_wal_until_close();
+}
+
 /// Opens and reopens connections to one token file.
 pub(crate) struct Connector {
     config: SlotConfig,
@@ -41,7 +54,7 @@ pub(crate) struct Connector {
     file: Option<FileId>,
     /// Whether the most recently opened read connection lacks write access to the token file.
     is_reader_read_only: AtomicBool,
-    /// Whether the OS denied the last attempt to open the file for writing, regardless of its permission bits.
+    /// Whether the last attempt to open the file for writing failed, regardless of its permission bits.
     write_denied: AtomicBool,
     /// This library's claim on the token file. It prevents a second copy of the library, loaded into the same process,
     /// from opening the file.
@@ -203,15 +216,12 @@ impl Connector {
     }
 
     /// Checks the side files before a connection is opened, because SQLite would apply any WAL.
-    fn prepare_side_files(&self) -> Result<WalState> {
+    fn prepare_side_files(&self) -> std::result::Result<WalState, OpenError> {
         if self.is_wal_empty() && side_files::list_unusable(&self.resolved_path).is_empty() {
             return Ok(WalState::Current);
         }
         let Some(file) = self.inspect()? else { return Ok(WalState::Current) };
         let state = leftover_wal::check(&file, &self.config)?;
-        if let WalState::Unchecked(conflict) = state {
-            return Err(conflict.into_error());
-        }
         side_files::replace_unusable(&file);
         Ok(state)
     }
@@ -235,28 +245,77 @@ impl Connector {
     /// Opens a read connection to the token file, with write access if possible and read-only otherwise. It also works
     /// on a full or read-only disk.
     pub(crate) fn reader(&self) -> Result<ReadConnection> {
-        let wal = self.prepare_side_files()?;
-        let may_write = write_access_error(&self.resolved_path).is_none();
-        let as_writer = if may_write { self.open_reader_with_write_access(wal)? } else { None };
-        self.is_reader_read_only.store(as_writer.is_none(), Ordering::Relaxed);
-        let reader = as_writer.map_or_else(|| self.open_read_only_reader(), Ok)?;
+        let deadline = Instant::now() + OTHER_NAME_TIMEOUT;
+        let reader = loop {
+            match self.open_reader_under_own_name() {
+                Err(OpenError::Conflict(conflict))
+                    if self.may_read_despite(conflict) && Instant::now() < deadline => {}
+                opened => break opened.map_err(OpenError::into_error)?,
+            }
+            if let Some(reader) = self.try_open_reader_beside_other_name()? {
+                break reader;
+            }
+            // Two programs that start at the same moment make each other back off.
+            let mut pause = [0];
+            let _ = strongroom_crypto::random::fill(&mut pause);
+            std::thread::sleep(Duration::from_micros(u64::from(pause[0]) * 16));
+        };
         super::reader::limit_page_cache(reader.connection(), super::reader::PAGE_CACHE_KIB);
         Ok(reader)
     }
 
+    fn may_read_despite(&self, conflict: WalConflict) -> bool {
+        // A process does not see its own signals.
+        matches!(conflict, WalConflict::OtherName(process) if process.unsigned_abs() != std::process::id())
+            && self.has_several_links()
+            && !IS_SERVICE.load(Ordering::Relaxed)
+    }
+
+    /// Opens the token file alone, if those who use it under another name keep it complete.
+    fn try_open_reader_beside_other_name(&self) -> Result<Option<ReadConnection>> {
+        let files = TokenFilesSnapshot::of(&self.resolved_path);
+        let connection = self.connect(|| open_without_locks(&self.resolved_path, false))?;
+        let reader = ReadConnection::under_other_name(&self.resolved_path, connection, files);
+        if files.has_wal_content() || !reader.is_up_to_date() {
+            return Ok(None);
+        }
+        log::info!("{} is read-only while it is open under another name", self.config.path.display());
+        self.is_reader_read_only.store(true, Ordering::Relaxed);
+        self.write_denied.store(true, Ordering::Relaxed);
+        Ok(Some(reader))
+    }
+
+    fn open_reader_under_own_name(&self) -> std::result::Result<ReadConnection, OpenError> {
+        let wal = self.prepare_side_files()?;
+        let may_write = write_access_error(&self.resolved_path).is_none();
+        let as_writer = if may_write { self.open_reader_with_write_access(wal)? } else { None };
+        self.is_reader_read_only.store(as_writer.is_none(), Ordering::Relaxed);
+        Ok(as_writer.map_or_else(|| self.open_read_only_reader(), Ok)?)
+    }
+
     /// Opens a reader with write access. Returns `None` if SQLite lacks the space or permission to create the WAL
     /// index.
-    fn open_reader_with_write_access(&self, wal: WalState) -> Result<Option<ReadConnection>> {
+    fn open_reader_with_write_access(
+        &self,
+        wal: WalState,
+    ) -> std::result::Result<Option<ReadConnection>, OpenError> {
+        let is_first = file_id(&self.resolved_path).is_ok_and(|file| !vfs::is_open_in_this_process(file));
         let mut connection = self.connect_for_writing()?;
         let probe = first_read(&connection);
         if probe.is_err()
-            && let Some(refusal) = vfs::last_wal_conflict()
+            && let Some(conflict) = vfs::take_wal_conflict()
         {
-            return Err(refusal);
+            return Err(conflict.into());
         }
-        if probe.is_ok() && wal == WalState::LeftOver {
-            // This process may not write at all, and the next one would have to check the WAL again.
-            truncate_wal(&mut connection, Duration::ZERO);
+        // This process may never write. The next one should not have to check the WAL again, nor miss it under another
+        // name.
+        if probe.is_ok()
+            && is_first
+            && (wal == WalState::LeftOver || self.has_several_links())
+            && self.empty_wal(&mut connection, checkpoints::READER_TIMEOUT).is_err()
+        {
+            // Only a writer would try again, and withdraw this signal.
+            vfs::set_signal(&connection, FileSignal::Incomplete, false);
         }
         let refused = probe.is_err_and(|error| is_wal_unavailable(&error));
         let write_denied = connection.is_readonly("main").unwrap_or(true);
@@ -326,6 +385,23 @@ impl Connector {
         reader::is_wal_empty(&self.resolved_path)
     }
 
+    pub(crate) fn has_several_links(&self) -> bool {
+        location::count_links(&self.resolved_path) > 1
+    }
+
+    /// Checkpoints and truncates the WAL. `wait` is how long to wait for active readers.
+    pub(crate) fn empty_wal(
+        &self,
+        connection: &mut Connection,
+        wait: Duration,
+    ) -> std::result::Result<(), CheckpointFailure> {
+        if self.has_several_links() {
+            hard_links::empty_wal(&self.resolved_path, connection, wait)
+        } else {
+            try_truncate_wal(connection, wait)
+        }
+    }
+
     /// Opens a write connection. Returns `TokenWriteProtected` if this process has no write access.
     ///
     /// Its page cache is smaller than a reader's, because SQLite walks the whole cache at the end of a transaction. It
@@ -334,7 +410,7 @@ impl Connector {
         if self.read_only() {
             return Err(Error::TokenWriteProtected);
         }
-        self.prepare_side_files()?;
+        self.prepare_side_files().map_err(OpenError::into_error)?;
         let connection = self.connect_for_writing()?;
         first_read(&connection).map_err(sql_error)?;
         connection

@@ -224,7 +224,7 @@ impl Store {
             {
                 let _gate = FORK_LOCK.read();
                 let Ok(mut connection) = self.connector.writer() else { return };
-                if connection::truncate_wal(&mut connection, Duration::ZERO) {
+                if self.connector.empty_wal(&mut connection, Duration::ZERO).is_ok() {
                     return;
                 }
                 connection::close_without_checkpoint(Some(connection));

@@ -5,12 +5,11 @@
 //! replaced only one of the two. The token then does not open, because either file may hold a withdrawal that the other
 //! lacks, and a person chooses between them. Checking writes nothing.
 
-use super::connection::{self, io_error, sql_error};
+use super::connection::{self, OpenError, io_error, sql_error};
 use super::digest::StateRow;
 use super::encryption::{StoreKeys, decrypt_audit_line};
 use super::inspection::InspectedFile;
 use super::reader::{WAL_SUFFIX, access_error, is_wal_empty, sidecar_path};
-use super::vfs::WalConflict;
 use super::{Draft, audit_table, change_log, key_slot, lineage, location, sync_parent_directory, verify};
 use rusqlite::Connection;
 use rustix::fs::Access;
@@ -34,12 +33,13 @@ pub(crate) enum WalState {
     Current,
     /// A process has left the WAL, and it may be applied.
     LeftOver,
-    /// The WAL cannot be checked, because the token file is in use under another name.
-    Unchecked(WalConflict),
 }
 
 /// Returns `TokenNotRecognized`, with the command that helps, if the WAL is foreign.
-pub(crate) fn check(file: &InspectedFile<'_>, config: &SlotConfig) -> Result<WalState> {
+pub(crate) fn check(
+    file: &InspectedFile<'_>,
+    config: &SlotConfig,
+) -> std::result::Result<WalState, OpenError> {
     for _ in 0..MAX_CHECK_ATTEMPTS {
         let before = list_modifications(file.path);
         // Opening the token reports an unreadable WAL.
@@ -48,10 +48,8 @@ pub(crate) fn check(file: &InspectedFile<'_>, config: &SlotConfig) -> Result<Wal
         {
             return Ok(WalState::Current);
         }
-        match file.is_wal_in_use() {
-            Ok(true) => return Ok(WalState::Current),
-            Ok(false) => {}
-            Err(conflict) => return Ok(WalState::Unchecked(conflict)),
+        if file.is_wal_in_use()? {
+            return Ok(WalState::Current);
         }
         let verdict = without_error_logging(|| judge(file.path, config));
         // The check holds no lock, so another process may have applied the WAL in the middle of it.
@@ -60,14 +58,14 @@ pub(crate) fn check(file: &InspectedFile<'_>, config: &SlotConfig) -> Result<Wal
             Ok(Verdict::MayBeApplied) => return Ok(WalState::LeftOver),
             _ if !is_settled() => {}
             Ok(Verdict::Foreign(evidence)) => {
-                return Err(build_foreign_wal_error(file.path, config, evidence));
+                return Err(build_foreign_wal_error(file.path, config, evidence).into());
             }
             // Again, to log the reason.
             Err(_) => drop(judge(file.path, config)?),
         }
     }
-    Err(Error::FunctionFailed
-        .because(format_args!("{}: other programs keep changing the token's files", file.path.display())))
+    let reason = format!("{}: other programs keep changing the token's files", file.path.display());
+    Err(Error::FunctionFailed.because(reason).into())
 }
 
 /// Returns whether the WAL certainly continues the token file. This needs no key. No connection of this process may have
@@ -219,7 +217,7 @@ pub(crate) fn resolve(
         return Ok(None);
     }
     let Ok(Verdict::Foreign(evidence)) = without_error_logging(|| judge(token, config)) else {
-        return check(file, config).map(|_| None);
+        return check(file, config).map(|_| None).map_err(OpenError::into_error);
     };
     if !file.try_lock() {
         return Err(Error::TokenWriteProtected.because(format_args!(

@@ -1,7 +1,7 @@
 //! Creating, reinitialising and opening a token file.
 
-use super::checkpoints::CheckpointState;
-use super::connection::{self, FORK_LOCK};
+use super::checkpoints::{CheckpointState, READER_TIMEOUT};
+use super::connection::FORK_LOCK;
 use super::connector::Connector;
 use super::encryption::StoreKeys;
 use super::key_slot::{self, KeySlotKey};
@@ -11,7 +11,6 @@ use super::{
 };
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32};
-use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
 use strongroom_crypto::Secret;
@@ -78,7 +77,7 @@ impl Store {
                 change.reset_to_new_token(&wrapping)?;
                 populate(change)
             })?;
-            connection::truncate_wal(&mut connection, Duration::ZERO);
+            let _ = connector.empty_wal(&mut connection, READER_TIMEOUT);
             return Ok(Store::from_parts(connector, keys));
         }
         Self::create_new_file(config, keys, &wrapping, populate)

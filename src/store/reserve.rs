@@ -4,6 +4,7 @@
 //! releases chunks of the reserve until it fits. The reserve is refilled as soon as there is space. Only failed-login
 //! counters may use it; otherwise an attacker who fills the disk could guess passwords without limit.
 
+use super::checkpoints::READER_TIMEOUT;
 use super::connection::{self, FORK_LOCK, disk_full_error};
 use super::new_file::create_file;
 use super::reader::sidecar_path;
@@ -44,11 +45,13 @@ impl DiskReserve {
         std::fs::symlink_metadata(&self.path).map_or(0, |file| file.len())
     }
 
-    /// Returns the length if the disk holds all of it, and 0 for a sparse file, as a copy or an archive may leave.
+    /// Returns the length if the disk holds all of it, and 0 for a file that cannot release it: a sparse one, as a copy
+    /// or an archive may leave, or one with another hard link.
     fn allocated_length(&self) -> u64 {
         const STAT_BLOCK_SIZE: u64 = 512;
         let file = std::fs::symlink_metadata(&self.path).ok();
-        file.filter(|file| file.blocks() >= file.len() / STAT_BLOCK_SIZE).map_or(0, |file| file.len())
+        file.filter(|file| file.blocks() >= file.len() / STAT_BLOCK_SIZE && file.nlink() == 1)
+            .map_or(0, |file| file.len())
     }
 
     /// Opens the reserve file for resizing. Symlinks and hard links are rejected, so that root cannot be tricked into
@@ -198,10 +201,15 @@ impl Store {
     fn write_unbatched<T>(&self, f: &mut impl FnMut(&mut WriteTransaction<'_>) -> Result<T>) -> Result<T> {
         let mut connection = self.connector.writer()?;
         connection::restart_wal(&mut connection);
-        change::with_write_transaction(&connection, &self.keys, |change| {
+        let result = change::with_write_transaction(&connection, &self.keys, |change| {
             change.uses_reserve = true;
             f(change)
-        })
+        })?;
+        // Unless another name needs the commit, the WAL keeps its disk space for the next one.
+        if self.connector.has_several_links() {
+            let _ = self.connector.empty_wal(&mut connection, READER_TIMEOUT);
+        }
+        Ok(result)
     }
 
     /// Refills the file that sets aside disk space for failed logins, if part of it was used. The SQLite connections

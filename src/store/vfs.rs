@@ -27,12 +27,12 @@ pub use descriptors::{assume_descriptors_stay_open, with_one_descriptor_check};
 pub(crate) use descriptors::{
     holds_locks, revoke_all as revoke_descriptors, revoke_all_if_any_closed as check_descriptors,
 };
-pub(crate) use marker_locks::{is_used_by_others, try_lock_exclusively};
+pub(crate) use marker_locks::{FileSignal, is_used_by_others, try_lock_exclusively};
 pub(crate) use shared_wal::{
     WalConflict, find_unlinked_wal, is_only_user_of_unlinked_wal, is_open_in_this_process,
     is_wal_used_by_others,
 };
-pub(crate) use wal_hooks::last_wal_conflict;
+pub(crate) use wal_hooks::{last_wal_conflict, take_wal_conflict};
 pub(crate) use wal_index::{WalIndexHeader, is_wal_checkpointed};
 
 use rusqlite::ffi;
@@ -94,6 +94,24 @@ fn database_file(connection: &rusqlite::Connection) -> Option<*mut ffi::sqlite3_
         ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), ffi::SQLITE_FCNTL_FILE_POINTER, to);
         (!file.is_null() && !(*file).pMethods.is_null()).then_some(file)
     }
+}
+
+/// Returns the descriptor of a connection's database file, unless the application has closed it.
+fn valid_descriptor(connection: &rusqlite::Connection) -> Option<std::os::fd::RawFd> {
+    // SAFETY: the "unix" VFS has opened the file.
+    let descriptor = unsafe { wal_hooks::raw_descriptor_of(database_file(connection)?) };
+    descriptors::are_token_descriptors_valid(descriptor).then_some(descriptor)
+}
+
+/// Gives or withdraws a signal. It ends by itself when the process closes its last connection to the file.
+pub(crate) fn set_signal(connection: &rusqlite::Connection, signal: FileSignal, is_on: bool) {
+    if let Some(file) = valid_descriptor(connection) {
+        marker_locks::set_signal(file, signal, is_on);
+    }
+}
+
+pub(crate) fn is_signalled(connection: &rusqlite::Connection, signal: FileSignal) -> bool {
+    valid_descriptor(connection).is_some_and(|file| marker_locks::is_signalled(file, signal))
 }
 
 /// Stops SQLite from deleting the WAL and its index if this connection is the last to close.

@@ -3,6 +3,7 @@
 //! and mounts are made in a private namespace. Needs root (through sudo if necessary) and the package bindfs.
 
 mod at_rest;
+mod hard_links;
 
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::descriptor_reuse::ApplicationFiles;
@@ -176,20 +177,6 @@ fn file_mounted_without_its_directory_is_rejected() {
         format!("mount --bind {:?} {:?}; $TOOL verify", fixture.path("token.db"), inside.join("token.db"));
     let (succeeded, words) = run_in_mount_namespace(&script, &config);
     assert!(!succeeded && words.contains("mount the directory"), "{words}");
-}
-
-#[test]
-fn hard_link_is_harmless_but_cannot_be_opened() {
-    let mut fixture = TokenFixture::new();
-    let copies = fixture.path("copies");
-    std::fs::create_dir(&copies).expect("create the directory");
-    std::fs::hard_link(fixture.path("token.db"), copies.join("token.db")).expect("link");
-    let mut program = fixture.start_program(&fixture.config);
-    fixture.create_object(&mut program);
-    fixture.assert_verify_fails(&fixture.config_for_path(&copies.join("token.db"), ""), "under another name");
-    fixture.create_object(&mut program);
-    program.finish();
-    fixture.assert_token_intact();
 }
 
 #[test]

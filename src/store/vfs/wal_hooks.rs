@@ -180,7 +180,12 @@ fn remember_conflict_and_check_ok(outcome: std::result::Result<(), WalConflict>)
 /// Returns and clears this thread's last WAL conflict, as an error. A conflict means that the token file could not be
 /// opened because another process uses it with a different WAL or path.
 pub(crate) fn last_wal_conflict() -> Option<Error> {
-    LAST_CONFLICT.take().map(WalConflict::into_error)
+    take_wal_conflict().map(WalConflict::into_error)
+}
+
+/// Like [`last_wal_conflict`], but reports nothing.
+pub(crate) fn take_wal_conflict() -> Option<WalConflict> {
+    LAST_CONFLICT.take()
 }
 
 impl WalConflict {

@@ -1,0 +1,91 @@
+//! Tests a token file that has a second hard link, and so a second WAL.
+
+use super::TokenFixture;
+use cryptoki_sys::CKR_TOKEN_WRITE_PROTECTED;
+use pkcs11_tests::cli::{self, RunCommand};
+use pkcs11_tests::service::Service;
+use pkcs11_tests::wait::wait_until;
+use std::path::PathBuf;
+
+/// Links the token file into another directory, and returns a configuration for that name.
+fn add_link(fixture: &TokenFixture) -> PathBuf {
+    let link = fixture.path("copies/token.db");
+    std::fs::create_dir(fixture.path("copies")).expect("create the directory");
+    std::fs::hard_link(fixture.path("token.db"), &link).expect("link");
+    fixture.config_for_path(&link, "")
+}
+
+#[test]
+fn programs_that_take_turns_under_two_names_lose_nothing() {
+    let mut fixture = TokenFixture::new();
+    let configs = [add_link(&fixture), fixture.config.clone()];
+    for config in configs.iter().cycle().take(6) {
+        let mut program = fixture.start_program(config);
+        fixture.assert_sees_all_objects(&mut program);
+        (0..12).for_each(|_| fixture.create_object(&mut program));
+        program.kill();
+    }
+    fixture.assert_token_intact();
+}
+
+#[test]
+fn second_name_is_read_only_and_current_while_the_first_is_open() {
+    let mut fixture = TokenFixture::new();
+    let other_name = add_link(&fixture);
+    let mut first = fixture.start_program(&fixture.config);
+    let mut second = fixture.start_program(&other_name);
+    for _ in 0..12 {
+        fixture.create_object(&mut first);
+        fixture.assert_sees_all_objects(&mut second);
+    }
+    assert_eq!(second.request("make refused"), format!("{CKR_TOKEN_WRITE_PROTECTED:#x}"));
+    first.kill();
+    wait_until("the second name can write", || second.request("make accepted") == "0x0");
+    fixture.created_objects.push("accepted".into());
+    second.kill();
+    fixture.assert_token_intact();
+}
+
+#[test]
+fn second_name_reads_while_the_first_writes_without_a_pause() {
+    let mut fixture = TokenFixture::new();
+    let other_name = add_link(&fixture);
+    let mut first = fixture.start_program(&fixture.config);
+    fixture.create_object(&mut first);
+    let mut second = fixture.start_program(&other_name);
+    (0..200).for_each(|number| first.send(&format!("make bulk-{number}")));
+    for _ in 0..200 {
+        fixture.assert_sees_all_objects(&mut second);
+        assert_eq!(first.read_response(), "0x0");
+    }
+    assert_eq!(second.request("count bulk-199"), "1");
+}
+
+/// The file alone may lack a suspension, which only the first name's WAL has.
+#[test]
+fn second_name_is_refused_while_the_first_has_a_filled_wal() {
+    let mut fixture = TokenFixture::new();
+    let mut first = fixture.start_program(&fixture.config);
+    fixture.fill_wal(&mut first);
+    let other_name = add_link(&fixture);
+    fixture.assert_verify_fails(&other_name, "under another name");
+    fixture.create_object(&mut first);
+    fixture.assert_sees_all_objects(&mut fixture.start_program(&other_name));
+    first.finish();
+    fixture.assert_token_intact();
+}
+
+#[test]
+fn service_checkpoints_each_write_and_is_never_read_only() {
+    let mut fixture = TokenFixture::new();
+    let other_name = add_link(&fixture);
+    let second = fixture.start_program(&other_name);
+    let service = Service::start(&fixture.config);
+    let status = || cli::command(&service.client, &["status"]);
+    status().expect_failure();
+    second.finish();
+    status().expect_success();
+    let mut client = fixture.start_program(&service.client);
+    fixture.create_object(&mut client);
+    assert_eq!(fixture.wal_length(), 0);
+}
