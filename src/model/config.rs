@@ -172,6 +172,11 @@ impl SlotConfig {
         self.cluster.as_ref().is_some_and(|cluster| cluster.background)
     }
 
+    /// Returns whether successful logins and logouts are audited.
+    pub fn audits_logins(&self) -> bool {
+        self.drop_in.as_ref().is_none_or(|slot| !slot.omits_logins)
+    }
+
     pub fn disables_mechanism(&self, mechanism: u64) -> bool {
         self.drop_in.as_ref().is_some_and(|slot| slot.disabled_mechanisms.contains(&mechanism))
     }

@@ -20,6 +20,9 @@ const DEFAULT_TOKEN_DIRECTORY: &str = "/var/lib/softhsm/tokens";
 const DEFAULT_COST: [(&str, &str); 2] =
     [("strongroom.kdf.memory_kib", "19456"), ("strongroom.kdf.passes", "2")];
 
+/// The only option that an ordinary configuration lacks.
+const AUDIT_LOGINS: &str = "strongroom.audit_logins";
+
 pub struct DropInConfig {
     /// `directories.tokendir`, made absolute.
     pub token_directory: PathBuf,
@@ -77,6 +80,9 @@ impl DropInConfig {
                 .and_then(|mask| u32::from_str_radix(mask, 8).ok())
                 .unwrap_or(0o077)
                 & 0o077,
+            omits_logins: !values
+                .get(AUDIT_LOGINS)
+                .map_or(Ok(true), |value| parse_flag(AUDIT_LOGINS, value))?,
         });
         let directory =
             values.get("directories.tokendir").copied().unwrap_or(DEFAULT_TOKEN_DIRECTORY.as_bytes());
@@ -124,25 +130,29 @@ fn parse_own_lines(values: &BTreeMap<&str, &[u8]>) -> Result<Config, String> {
     let mut library = String::new();
     let mut slot = String::from("[[slot]]\ndefaults = 'softhsm2'\n");
     for (name, value) in values {
-        let Some(option) = name.strip_prefix("strongroom.") else { continue };
-        let value = String::from_utf8_lossy(value);
+        let Some(option) = name.strip_prefix("strongroom.").filter(|_| *name != AUDIT_LOGINS) else {
+            continue;
+        };
+        let text = String::from_utf8_lossy(value);
         let is_flag = option == "one_host_only" || option.starts_with("allow.");
         if option == "log" {
-            library += &format!("log = {}\n", toml::Value::from(&*value));
+            library += &format!("log = {}\n", toml::Value::from(&*text));
         } else if is_flag {
-            let flag: bool =
-                value.to_lowercase().parse().map_err(|_| format!("{name} must be true or false"))?;
-            slot += &format!("{option} = {flag}\n");
+            slot += &format!("{option} = {}\n", parse_flag(name, value)?);
         } else if DEFAULT_COST.iter().any(|(cost, _)| cost == name) {
-            let number: u32 = value.parse().map_err(|_| format!("{name} must be a number"))?;
+            let number: u32 = text.parse().map_err(|_| format!("{name} must be a number"))?;
             slot += &format!("{option} = {number}\n");
         } else {
             return Err(format!(
-                "{name} is unknown; after \"strongroom.\" come allow.SWITCH, kdf.memory_kib, kdf.passes, log and one_host_only"
+                "{name} is unknown; after \"strongroom.\" come allow.SWITCH, audit_logins, kdf.memory_kib, kdf.passes, log and one_host_only"
             ));
         }
     }
     Config::parse(&(library + &slot), Path::new(""))
+}
+
+fn parse_flag(name: &str, value: &[u8]) -> Result<bool, String> {
+    String::from_utf8_lossy(value).to_lowercase().parse().map_err(|_| format!("{name} must be true or false"))
 }
 
 /// The setting is `ALL`, or the names to enable, or `-` and the names to exclude.

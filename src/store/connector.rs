@@ -288,9 +288,39 @@ impl Connector {
     fn open_reader_under_own_name(&self) -> std::result::Result<ReadConnection, OpenError> {
         let wal = self.prepare_side_files()?;
         let may_write = write_access_error(&self.resolved_path).is_none();
+        if may_write
+            && !self.config.audits_logins()
+            && let Some(reader) = self.try_open_unused_file()?
+        {
+            return Ok(reader);
+        }
         let as_writer = if may_write { self.open_reader_with_write_access(wal)? } else { None };
         self.is_reader_read_only.store(as_writer.is_none(), Ordering::Relaxed);
         Ok(as_writer.map_or_else(|| self.open_read_only_reader(), Ok)?)
+    }
+
+    /// Opens the token file alone if nobody is using it, for a program that will probably not write. Unlike a reader with
+    /// write access, this leaves even the WAL index untouched.
+    fn try_open_unused_file(&self) -> Result<Option<ReadConnection>> {
+        let files = TokenFilesSnapshot::of(&self.resolved_path);
+        if files.has_wal_content() || self.is_open_in_this_process() {
+            return Ok(None);
+        }
+        let connection = self.connect(|| open_without_locks(&self.resolved_path, false))?;
+        let reader = ReadConnection::of_unused_file(&self.resolved_path, connection, files);
+        if reader.is_up_to_date() && !files.is_next_change_detectable() {
+            std::thread::sleep(reader::TIMESTAMP_GRANULARITY);
+        }
+        if !reader.is_up_to_date() {
+            return Ok(None);
+        }
+        self.is_reader_read_only.store(false, Ordering::Relaxed);
+        self.write_denied.store(false, Ordering::Relaxed);
+        Ok(Some(reader))
+    }
+
+    fn is_open_in_this_process(&self) -> bool {
+        file_id(&self.resolved_path).is_ok_and(vfs::is_open_in_this_process)
     }
 
     /// Opens a reader with write access. Returns `None` if SQLite lacks the space or permission to create the WAL
@@ -299,7 +329,7 @@ impl Connector {
         &self,
         wal: WalState,
     ) -> std::result::Result<Option<ReadConnection>, OpenError> {
-        let is_first = file_id(&self.resolved_path).is_ok_and(|file| !vfs::is_open_in_this_process(file));
+        let is_first = !self.is_open_in_this_process();
         let mut connection = self.connect_for_writing()?;
         let probe = first_read(&connection);
         if probe.is_err()

@@ -114,6 +114,10 @@ pub(crate) fn is_signalled(connection: &rusqlite::Connection, signal: FileSignal
     valid_descriptor(connection).is_some_and(|file| marker_locks::is_signalled(file, signal))
 }
 
+pub(crate) fn has_other_users(connection: &rusqlite::Connection) -> bool {
+    valid_descriptor(connection).is_none_or(is_used_by_others)
+}
+
 /// Stops SQLite from deleting the WAL and its index if this connection is the last to close.
 pub(crate) fn keep_side_files(connection: &rusqlite::Connection) {
     let mut is_kept: c_int = 1;

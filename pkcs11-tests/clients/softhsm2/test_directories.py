@@ -351,3 +351,22 @@ class Directories(Case):
         token = self.ours.make_token()
         self.sh(f"{GENERATE}; cp -al tokens linked; cp {token}/token.db new; mv new {token}/token.db; {SIGN}")
         self.assertEqual([(token / name).stat().st_nlink for name in ("token.db-wal", "token.db-shm")], [1, 1])
+
+    def test_signing_writes_nothing_if_logins_are_not_audited(self):
+        token = self.ours.make_token()
+        self.sh(f"{GENERATE} --label key")
+        self.ours.configure("strongroom.audit_logins = false")
+        files = f"stat --format '%n %s %y %z' {token} {token}/*"
+        before = self.sh(files)
+        self.sh(f"for _ in 1 2 3; do ({SIGN}) & done; wait -n; wait -n; wait -n")
+        with self.ours.running_program():
+            self.sh(SIGN)
+        self.assertEqual(self.sh(files), before)
+        self.ours.log_in()
+        [key] = self.ours.find(CLASS="CKO_PRIVATE_KEY")
+        self.ours.use("Sign", key, "ECDSA")
+        self.sh(f"{COMMAND} key suspend key")
+        self.assertRaises(Refused, self.ours.use, "Sign", key, "ECDSA")
+        self.ours.generate(token=True, value_len=32)
+        self.assertEqual(len(self.ours.find(CLASS="CKO_SECRET_KEY")), 1)
+        self.assertIn("CKR_PIN_LOCKED", self.sh(f"for n in 1 2 3 4 5; do {TOOL}$n -O || true; done; {SIGN}", fails=True))

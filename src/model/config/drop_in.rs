@@ -12,6 +12,8 @@ pub struct DropInSlot {
     pub disabled_mechanisms: Arc<[u64]>,
     /// `objectstore.umask`: the permissions that the files of a new token lack.
     pub umask: u32,
+    /// `strongroom.audit_logins = false`: successful logins get no audit entry, so that signing writes nothing.
+    pub omits_logins: bool,
 }
 
 static IS_DROP_IN: AtomicBool = AtomicBool::new(false);

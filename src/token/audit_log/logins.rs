@@ -142,6 +142,9 @@ impl Token {
         method: AuthenticationMethod,
         is_first: bool,
     ) -> Result<()> {
+        if !self.config.audits_logins() {
+            return Ok(());
+        }
         let kind = self.login_dedup_key(store, user, method)?;
         let is_due = kind.as_ref().map_or(is_first, |kind| {
             let last = self.verifiers.read().recent.logins.get(kind).copied();

@@ -178,7 +178,7 @@ impl Token {
         let same = self.store.read().as_ref().is_some_and(|store| store.token_id() == login.token);
         // Do not count the logout in a forked child: it only ends its inherited copy of the login, and the parent stays
         // logged in.
-        if same && login.process == std::process::id() {
+        if same && login.process == std::process::id() && self.config.audits_logins() {
             self.pending_login_counts.write().record_event(login.user, login.audit_principal(), false);
         }
     }
