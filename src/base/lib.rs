@@ -9,6 +9,8 @@ pub mod access;
 pub mod codec;
 #[cfg(unix)]
 pub mod descriptors;
+#[cfg(unix)]
+pub mod directory;
 pub mod error;
 pub mod failure;
 pub mod format;

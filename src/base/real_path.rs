@@ -2,6 +2,7 @@
 //! with the application's allocator. If this library was loaded with `RTLD_DEEPBIND`, it would free the result with a
 //! different allocator.
 
+use crate::directory::is_pinned;
 use std::collections::VecDeque;
 use std::fs;
 use std::io::{ErrorKind, Result};
@@ -10,7 +11,11 @@ use std::path::{Component, Path, PathBuf};
 /// The maximum number of symlinks followed in one path. Linux has the same limit.
 const MAX_SYMLINKS: usize = 40;
 
+/// A path below a held directory stays as it is: see [`is_pinned`].
 pub fn real_path(path: &Path) -> Result<PathBuf> {
+    if is_pinned(path) {
+        return fs::metadata(path).map(|_| path.to_owned());
+    }
     if path.as_os_str().is_empty() {
         return Err(ErrorKind::NotFound.into());
     }

@@ -17,8 +17,9 @@ use strongroom_crypto::Secret;
 use strongroom_files::system::real_path;
 use strongroom_model::config::{AllowedSwitches, Config};
 use strongroom_softhsm2::configuration::DropInConfig;
+use strongroom_softhsm2::directory;
 use strongroom_softhsm2::reader::{self, ObjectFile, OldToken};
-use strongroom_softhsm2::{directory, slots};
+use strongroom_softhsm2::slots::{self, TokenSelection};
 
 /// These serve a token to others, or write a configuration or a unit. They need a seal key that only its owner can read.
 const COMMANDS_FOR_CONFIGURED_SLOTS: [&str; 7] =
@@ -151,15 +152,26 @@ pub(crate) fn list_drop_in_files() -> Vec<PathBuf> {
 }
 
 fn list_named_tokens(config: &DropInConfig, name: &str) -> Result<Vec<PathBuf>, Failure> {
-    let by_serial = slots::find_tokens(config, None, Some(name)).unwrap_or_default();
-    if by_serial.is_empty() { slots::find_tokens(config, Some(name), None) } else { Ok(by_serial) }
+    let by_serial =
+        slots::find_tokens(config, TokenSelection { label: None, serial: Some(name) }).unwrap_or_default();
+    if by_serial.is_empty() {
+        slots::find_tokens(config, TokenSelection { label: Some(name), serial: None })
+    } else {
+        Ok(by_serial)
+    }
 }
 
 fn find_token(config: &DropInConfig, name: &str) -> Result<PathBuf, Failure> {
     let mut found = list_named_tokens(config, name)?;
     let count = found.len();
     found.pop().filter(|_| count == 1).ok_or_else(|| {
-        failure!("{count} readable tokens in {} are named {name}.", config.token_directory.display()).hint(
+        let failure =
+            failure!("{count} readable tokens in {} are named {name}.", config.token_directory.display());
+        let unopened = if count == 0 { slots::list_unopened(config) } else { Vec::new() };
+        let add = |failure: Failure, (path, reason): (PathBuf, String)| {
+            failure.because(format!("{} cannot be opened: {reason}", path.display()))
+        };
+        unopened.into_iter().fold(failure, add).hint(
             "give a serial number from softhsm2-util --show-slots, or the path of the token's directory.",
         )
     })

@@ -141,7 +141,7 @@ fn handshake_thread_count() -> usize {
 }
 
 /// Raises the open file limit. Each connection needs a descriptor, and the default limit is 1,024.
-fn raise_open_file_limit() {
+pub fn raise_open_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });

@@ -4,16 +4,20 @@
 //! and so that C_Initialize opens no token.
 
 use crate::configuration::DropInConfig;
-use std::fs::{self, DirBuilder, Permissions};
-use std::io::{self, Write};
+use crate::draft::DRAFT_PREFIX;
+use crate::reader::{OldFormat, examine_directory};
+use rustix::io::Errno;
+use std::ffi::OsStr;
+use std::fs;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::access::{Access, check_access};
+use strongroom_base::directory::{check_links, locate};
 use strongroom_base::error::succeeds_without_logging;
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::hex;
-use strongroom_base::path::parent_directory;
 use strongroom_crypto::Hash;
 use strongroom_model::Id;
 use strongroom_model::backup::{BACKUP_EXTENSION, BackupFile};
@@ -22,11 +26,9 @@ use strongroom_store::Store;
 
 pub const TOKEN_FILE: &str = "token.db";
 pub(crate) const SEAL_FILE: &str = "token.seal";
-const SERIAL_FILE: &str = "serial";
+pub(crate) const SERIAL_FILE: &str = "serial";
 pub(crate) const OLD_TOKEN_FILE: &str = "token.object";
 pub(crate) const OLD_DATABASE_FILE: &str = "sqlite3.db";
-/// Begins the name of a subdirectory that is no token yet.
-pub(crate) const DRAFT_PREFIX: &str = ".strongroom-";
 
 #[derive(Default)]
 pub struct TokenDirectories {
@@ -35,12 +37,15 @@ pub struct TokenDirectories {
     pub unconverted: Vec<PathBuf>,
     /// What this account cannot read, such as the tokens of others.
     pub unreadable: Vec<PathBuf>,
+    /// The directories whose files cannot be a token, each with the reason. They must stop nobody else's token.
+    pub unusable: Vec<(PathBuf, String)>,
 }
 
 /// Lists the tokens by name. Like SoftHSM2, it ignores symbolic links.
 pub fn scan(token_directory: &Path) -> Result<TokenDirectories, Failure> {
     let failed =
         |error| failure!("The directory of tokens {} cannot be read: {error}.", token_directory.display());
+    check_links(token_directory).map_err(failed)?;
     let mut entries: Vec<_> = fs::read_dir(token_directory).and_then(Iterator::collect).map_err(failed)?;
     entries.retain(|entry| {
         entry.file_type().is_ok_and(|kind| kind.is_dir())
@@ -50,14 +55,37 @@ pub fn scan(token_directory: &Path) -> Result<TokenDirectories, Failure> {
     let mut found = TokenDirectories::default();
     for path in entries.iter().map(fs::DirEntry::path) {
         // Opening and closing the file instead would release SQLite's locks.
-        match check_access(&path.join(TOKEN_FILE), Access::READ_OK) {
-            _ if is_unconverted(&path) => found.unconverted.push(path),
-            Ok(()) => found.ours.push(path),
-            Err(rustix::io::Errno::NOENT) => {}
-            Err(_) => found.unreadable.push(path),
+        let access = check_access(&path.join(TOKEN_FILE), Access::READ_OK);
+        match (examine_directory(&path), find_stray_file(&path), access) {
+            (OldFormat::Token, ..) => found.unconverted.push(path),
+            (_, Some(reason), _) => found.unusable.push((path, reason)),
+            (_, None, Ok(())) => found.ours.push(path),
+            (OldFormat::Damaged(reason), ..) => found.unusable.push((path, reason)),
+            (OldFormat::None, None, Err(Errno::NOENT)) => {}
+            // The root of a volume has this directory, and only root can read it.
+            _ if path.ends_with("lost+found") => {}
+            _ => found.unreadable.push(path),
         }
     }
     Ok(found)
+}
+
+/// Says which of a token's files would make a program hang, or work elsewhere on another account's behalf.
+fn find_stray_file(token: &Path) -> Option<String> {
+    let own_accounts = [0, rustix::process::geteuid().as_raw()];
+    list_token_files(token).into_iter().chain([token.join("token.db-journal")]).find_map(|path| {
+        let entry = path.symlink_metadata().ok()?;
+        let fault = if entry.is_symlink() && !own_accounts.contains(&entry.uid()) {
+            "is a link that another account has made"
+        } else {
+            match path.metadata().ok()? {
+                file if !file.is_file() => "is not a regular file",
+                file if file.len() == 0 && path.ends_with(TOKEN_FILE) => "is empty",
+                _ => return None,
+            }
+        };
+        Some(format!("its file {} {fault}", path.file_name()?.display()))
+    })
 }
 
 /// Returns the files without which a token of this directory would lose its keys or its slot.
@@ -66,17 +94,18 @@ pub fn list_token_files(token: &Path) -> [PathBuf; 5] {
 }
 
 pub fn is_unconverted(directory: &Path) -> bool {
-    // SoftHSM2 may leave an empty file in a directory that is not its own.
-    let is_token = |file: fs::Metadata| file.len() > 0 || !directory.join(TOKEN_FILE).exists();
-    [OLD_TOKEN_FILE, OLD_DATABASE_FILE].iter().any(|name| directory.join(name).metadata().is_ok_and(is_token))
+    examine_directory(directory) == OldFormat::Token
 }
 
 /// A directory without the file, such as one to which a backup was restored, gets its number from its name.
 pub fn read_serial(directory: &Path) -> String {
+    read_serial_or_derive(directory, directory.file_name().unwrap_or_default())
+}
+
+fn read_serial_or_derive(directory: &Path, name: &OsStr) -> String {
     let stored = read_small(&directory.join(SERIAL_FILE)).ok().and_then(|text| parse_serial(&text));
     stored.unwrap_or_else(|| {
-        let name = directory.file_name().unwrap_or_default().as_bytes();
-        Id::parse(name).map_or_else(|| hex(&Hash::Sha256.digest(name)[..8]), serial_of)
+        Id::parse(name.as_bytes()).map_or_else(|| hex(&Hash::Sha256.digest(name.as_bytes())[..8]), serial_of)
     })
 }
 
@@ -95,8 +124,23 @@ pub fn slot_number(serial: &str) -> u64 {
 
 /// Fails before it deletes a file if the directory itself could not be removed. Backups and other files stay.
 /// Returns whether running programs have lost the token's keys too.
-pub fn remove_token(config: &DropInConfig, directory: &Path) -> io::Result<bool> {
-    check_access(parent_directory(directory), Access::WRITE_OK)?;
+///
+/// Another account may have put somebody else's token in this one's place since it was found. So `is_wanted` is asked
+/// about the directory that is held, with its serial number.
+pub fn remove_token(
+    config: &DropInConfig,
+    path: &Path,
+    is_wanted: impl Fn(&Path, &str) -> bool,
+) -> io::Result<bool> {
+    let location = locate(path)?;
+    let held = location.open_directory()?;
+    let directory = &held.pinned_path();
+    if find_stray_file(directory).is_some()
+        || !is_wanted(directory, &read_serial_or_derive(directory, &location.name))
+    {
+        return Err(io::Error::other("it has been replaced meanwhile"));
+    }
+    check_access(&location.directory.pinned_path(), Access::WRITE_OK)?;
     check_access(directory, Access::WRITE_OK)?;
     // Running programs keep a removed file, so erase it first, unless a link makes it another token's too.
     let file = directory.join(TOKEN_FILE).symlink_metadata()?;
@@ -116,7 +160,7 @@ pub fn remove_token(config: &DropInConfig, directory: &Path) -> io::Result<bool>
         }
     }
     if is_empty {
-        fs::remove_dir(directory)?;
+        fs::remove_dir(location.pinned_path())?;
     }
     Ok(is_erased)
 }
@@ -124,68 +168,4 @@ pub fn remove_token(config: &DropInConfig, directory: &Path) -> io::Result<bool>
 fn is_backup(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == BACKUP_EXTENSION)
         || path.is_file() && succeeds_without_logging(|| BackupFile::open(path))
-}
-
-/// Returns the unfinished tokens, each with its serial number. Those of interrupted conversions have keys.
-pub fn list_drafts(token_directory: &Path) -> io::Result<Vec<(PathBuf, String)>> {
-    let mut drafts = Vec::new();
-    for entry in fs::read_dir(token_directory)? {
-        let entry = entry?;
-        let name = entry.file_name().as_bytes().strip_prefix(DRAFT_PREFIX.as_bytes()).and_then(Id::parse);
-        drafts.extend(name.map(|name| (entry.path(), serial_of(name))));
-    }
-    Ok(drafts)
-}
-
-/// Removes what interrupted conversions of this token have left.
-pub(crate) fn remove_drafts(token_directory: &Path, serial: &str) -> io::Result<()> {
-    let mut own = list_drafts(token_directory)?.into_iter().filter(|(_, other)| other == serial);
-    own.try_for_each(|(path, _)| fs::remove_dir_all(path))
-}
-
-/// The private directory of a token that is being made. It is removed on drop, unless it was published.
-pub(crate) struct DraftDirectory {
-    pub(crate) path: PathBuf,
-    published_path: PathBuf,
-}
-
-impl DraftDirectory {
-    pub(crate) fn create(token_directory: &Path, name: Id) -> io::Result<DraftDirectory> {
-        let path = token_directory.join(format!("{DRAFT_PREFIX}{name}"));
-        DirBuilder::new().mode(0o700).create(&path)?;
-        let draft = DraftDirectory { path, published_path: token_directory.join(name.to_string()) };
-        // A program's umask may have taken away the owner's own permissions.
-        set_mode(&draft.path, 0o700)?;
-        let mut file = strongroom_store::create_file(&draft.path.join(SERIAL_FILE), 0o600, None)?;
-        writeln!(file, "{}", serial_of(name))?;
-        file.sync_all().map(|()| draft)
-    }
-
-    pub(crate) fn apply_umask(&self, umask: u32) -> io::Result<()> {
-        for entry in fs::read_dir(&self.path)? {
-            set_mode(&entry?.path(), 0o666 & !umask)?;
-        }
-        set_mode(&self.path, 0o777 & !umask)
-    }
-
-    /// Makes the token visible, atomically, and returns its directory. Its file must be closed.
-    pub(crate) fn publish(&self) -> io::Result<PathBuf> {
-        fs::rename(&self.path, &self.published_path)?;
-        strongroom_store::sync_parent_directory(&self.published_path).map(|()| self.published_path.clone())
-    }
-}
-
-impl Drop for DraftDirectory {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.path);
-    }
-}
-
-/// Keeps the set-group-ID bit, and leaves alone a file system that has fixed modes.
-fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
-    let present = path.symlink_metadata()?.mode();
-    if present & mode == mode {
-        return Ok(());
-    }
-    fs::set_permissions(path, Permissions::from_mode(present & 0o2000 | mode))
 }

@@ -2,6 +2,9 @@
 //!
 //! Nothing in those files is authenticated. The reader compares the halves of key pairs and the check values, and
 //! believes no history: no key is local, trusted, or was always sensitive.
+//!
+//! The files may belong to another account, so they are read through the descriptor of their directory, and never
+//! through a link of that account.
 
 pub mod format;
 mod object;
@@ -10,16 +13,20 @@ mod pairs;
 pub use object::OldObject;
 
 use crate::directory::{self, OLD_DATABASE_FILE, OLD_TOKEN_FILE};
+use crate::draft::build_replaced_error;
 use format::{StoredAttributes, unwrap_master_key};
-use rustix::fs::{FlockOperation, OFlags, fcntl_lock};
+use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
-use std::fs::{self, File, TryLockError};
+use std::ffi::{OsStr, OsString};
+use std::fs::{File, TryLockError};
 use std::io::{self, Read};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
+use strongroom_base::directory::Directory;
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::notices::note_skipped;
+use strongroom_base::path::parent_directory;
 use strongroom_crypto::Secret;
 use strongroom_model::token::Role;
 
@@ -34,7 +41,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct OldToken {
-    pub directory: PathBuf,
+    /// The directory of tokens.
+    pub parent: Rc<Directory>,
+    pub(crate) directory: Directory,
     pub label: String,
     pub serial: String,
     attributes: StoredAttributes,
@@ -49,18 +58,91 @@ pub struct ObjectFile {
     pub object: Result<OldObject, String>,
 }
 
+/// What a directory has of SoftHSM2's own formats.
+#[derive(PartialEq, Eq)]
+pub(crate) enum OldFormat {
+    None,
+    Token,
+    /// A file that this account may not read.
+    Unreadable,
+    /// A file that SoftHSM2 would skip too, and the reason.
+    Damaged(String),
+}
+
+pub(crate) fn examine_directory(path: &Path) -> OldFormat {
+    let is_there = |name: &&str| path.join(name).symlink_metadata().is_ok();
+    let Some(name) = [OLD_TOKEN_FILE, OLD_DATABASE_FILE].into_iter().find(is_there) else {
+        return OldFormat::None;
+    };
+    let content = Directory::open(path).and_then(|directory| match name {
+        OLD_TOKEN_FILE => Ok(parse_token_file(&read_locked(&directory, name)?).is_some()),
+        _ => Ok(directory.read_file(name)?.metadata()?.len() > 0),
+    });
+    match content {
+        Ok(true) => OldFormat::Token,
+        Ok(false) => OldFormat::Damaged(format!("{name}: {}", format::DAMAGED)),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => OldFormat::Unreadable,
+        // SoftHSM2 is writing it.
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => OldFormat::Token,
+        Err(error) => OldFormat::Damaged(format!("{name}: {error}")),
+    }
+}
+
+/// Returns the attributes and the serial number, if the file is whole.
+fn parse_token_file(file: &[u8]) -> Option<(StoredAttributes, String)> {
+    let attributes = StoredAttributes::parse(file).ok()?;
+    let has_user =
+        attributes.number(FLAGS).is_some_and(|flags| flags & cryptoki_sys::CKF_USER_PIN_INITIALIZED != 0);
+    let is_whole =
+        !attributes.bytes(OFFICER_BLOB).is_empty() && (!has_user || !attributes.bytes(USER_BLOB).is_empty());
+    let serial = directory::parse_serial(attributes.bytes(SERIAL)).filter(|_| is_whole)?;
+    Some((attributes, serial))
+}
+
+fn list_object_files(directory: &Directory) -> io::Result<Vec<OsString>> {
+    let mut names = directory.list()?;
+    names.retain(|name| {
+        Path::new(name).extension().is_some_and(|end| end == "object") && name != OLD_TOKEN_FILE
+    });
+    Ok(names)
+}
+
+/// Returns the directory of tokens, and the names of the tokens in it that `path` stands for.
+fn list_tokens(path: &Path) -> Result<(Directory, Vec<OsString>), Failure> {
+    let failed = |error| failure!("The directory of tokens {} cannot be read: {error}.", path.display());
+    let directory = Directory::open(path).map_err(failed)?;
+    let name_of = |path: &Path| path.file_name().unwrap_or_default().to_owned();
+    // A damaged token with objects is no stray file, and must not be overlooked.
+    let has_objects = |path: &Path| {
+        path.join(OLD_TOKEN_FILE).symlink_metadata().is_ok()
+            && Directory::open(path)
+                .and_then(|token| list_object_files(&token))
+                .is_ok_and(|names| !names.is_empty())
+    };
+    if directory::is_unconverted(directory.path()) || has_objects(directory.path()) {
+        let parent = Directory::open(parent_directory(directory.path())).map_err(failed)?;
+        return Ok((parent, vec![name_of(directory.path())]));
+    }
+    let mut found = directory::scan(directory.path())?;
+    found
+        .unreadable
+        .iter()
+        .for_each(|path| note_skipped(path.display(), "a directory that this account cannot read"));
+    for (path, reason) in found.unusable {
+        if has_objects(&path) {
+            found.unconverted.push(path)
+        } else {
+            note_skipped(path.display(), format!("a directory that holds no token ({reason})"))
+        }
+    }
+    Ok((directory, found.unconverted.iter().map(|path| name_of(path)).collect()))
+}
+
 /// Opens the token in `directory`, or those in its subdirectories. `wanted` is a label or a serial number.
 pub fn find_tokens(directory: &Path, wanted: Option<&str>) -> Result<Vec<OldToken>, Failure> {
-    let mut directories = vec![directory.to_owned()];
-    if !directory::is_unconverted(directory) {
-        let found = directory::scan(directory)?;
-        found
-            .unreadable
-            .iter()
-            .for_each(|path| note_skipped(path.display(), "a directory that this account cannot read"));
-        directories = found.unconverted;
-    }
-    let opened = directories.into_iter().map(OldToken::open);
+    let (parent, names) = list_tokens(directory)?;
+    let parent = Rc::new(parent);
+    let opened = names.iter().map(|name| OldToken::open(&parent, name));
     let Some(wanted) = wanted else { return opened.collect() };
     let mut failure = failure!("{} has no token of SoftHSM2 that is named {wanted}.", directory.display());
     let mut tokens = Vec::new();
@@ -79,23 +161,31 @@ pub fn find_tokens(directory: &Path, wanted: Option<&str>) -> Result<Vec<OldToke
 }
 
 impl OldToken {
-    fn open(directory: PathBuf) -> Result<OldToken, Failure> {
-        let path = directory.join(OLD_TOKEN_FILE);
-        if !path.exists() && directory.join(OLD_DATABASE_FILE).exists() {
-            return Err(failure!("{} is a token of SoftHSM2's SQLite back end, which cannot be read.", directory.display())
+    fn open(parent: &Rc<Directory>, name: &OsStr) -> Result<OldToken, Failure> {
+        let path = parent.path().join(name);
+        let directory =
+            parent.subdirectory(name).map_err(|error| failure!("{}: {error}.", path.display()))?;
+        if !directory.join(OLD_TOKEN_FILE).exists() && directory.join(OLD_DATABASE_FILE).exists() {
+            return Err(failure!("{} is a token of SoftHSM2's SQLite back end, which cannot be read.", path.display())
                 .hint("`strongroom key import pkcs11 MODULE` imports its extractable keys through SoftHSM2's library."));
         }
-        let unusable = |reason: String| failure!("{}: {reason}.", path.display());
-        let attributes = read_attributes(&path).map_err(unusable)?;
-        let has_user =
-            attributes.number(FLAGS).is_some_and(|flags| flags & cryptoki_sys::CKF_USER_PIN_INITIALIZED != 0);
-        let is_whole = !attributes.bytes(OFFICER_BLOB).is_empty()
-            && (!has_user || !attributes.bytes(USER_BLOB).is_empty());
-        let serial = directory::parse_serial(attributes.bytes(SERIAL)).filter(|_| is_whole);
-        let serial = serial.ok_or_else(|| unusable(format::DAMAGED.into()))?;
+        let (attributes, serial) = read_token_file(&directory)?;
         let label = attributes.bytes(LABEL).split(|byte| *byte == 0).next().unwrap_or_default();
         let label = String::from_utf8_lossy(label).trim_end_matches(' ').into();
-        Ok(OldToken { directory, label, serial, attributes })
+        Ok(OldToken { parent: Rc::clone(parent), directory, label, serial, attributes })
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.directory.path()
+    }
+
+    pub(crate) fn name(&self) -> &OsStr {
+        self.path().file_name().unwrap_or_default()
+    }
+
+    pub(crate) fn check_not_moved(&self) -> io::Result<()> {
+        let is_in_place = self.parent.contains(self.name(), &self.directory);
+        if is_in_place { Ok(()) } else { Err(build_replaced_error(&self.directory)) }
     }
 
     pub fn describe(&self) -> String {
@@ -107,7 +197,7 @@ impl OldToken {
     }
 
     pub(crate) fn has_changed_pins(&self) -> Result<bool, Failure> {
-        let now = OldToken::open(self.directory.clone())?.attributes;
+        let (now, _) = read_token_file(&self.directory)?;
         Ok([OFFICER_BLOB, USER_BLOB].into_iter().any(|blob| now.bytes(blob) != self.attributes.bytes(blob)))
     }
 
@@ -122,7 +212,7 @@ impl OldToken {
 
     /// Keeps other imports and conversions of this token out until the result is dropped. They would store objects twice.
     pub fn lock(&self) -> Result<File, Failure> {
-        let directory = File::open(&self.directory).map_err(|error| self.describe_error(&error))?;
+        let directory = self.directory.reopen().map_err(|error| self.describe_error(&error))?;
         match directory.try_lock() {
             Err(TryLockError::WouldBlock) => {
                 Err(failure!("Another command is reading the token {}.", self.label)
@@ -134,19 +224,11 @@ impl OldToken {
     }
 
     pub(crate) fn describe_error(&self, error: &io::Error) -> Failure {
-        failure!("{}: {error}.", self.directory.display())
+        failure!("{}: {error}.", self.path().display())
     }
 
-    pub(crate) fn list_object_files(&self) -> Result<Vec<PathBuf>, Failure> {
-        let entries: Vec<_> = fs::read_dir(&self.directory)
-            .and_then(Iterator::collect)
-            .map_err(|error| self.describe_error(&error))?;
-        let mut paths: Vec<_> = entries.iter().map(fs::DirEntry::path).collect();
-        paths.retain(|path| {
-            path.extension().is_some_and(|end| end == "object") && !path.ends_with(OLD_TOKEN_FILE)
-        });
-        paths.sort();
-        Ok(paths)
+    pub(crate) fn list_object_files(&self) -> Result<Vec<OsString>, Failure> {
+        list_object_files(&self.directory).map_err(|error| self.describe_error(&error))
     }
 
     /// Reads all objects. Those in `unchecked` need not match their check value or their other half. `progress` receives
@@ -157,12 +239,18 @@ impl OldToken {
         unchecked: &[String],
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Vec<ObjectFile>, Failure> {
-        let paths = self.list_object_files()?;
+        let names = self.list_object_files()?;
         let mut files = Vec::new();
-        for path in &paths {
-            let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-            files.push(ObjectFile::decode(name, read_attributes(path), master_key));
-            progress(files.len() as u64, paths.len() as u64);
+        for name in &names {
+            let stem = Path::new(name).file_stem().unwrap_or_default().to_string_lossy().into_owned();
+            let stored = read_locked(&self.directory, name)
+                .map_err(|error| format!("the file cannot be read: {error}"));
+            files.push(ObjectFile::decode(
+                stem,
+                stored.and_then(|file| StoredAttributes::parse(&file)),
+                master_key,
+            ));
+            progress(files.len() as u64, names.len() as u64);
         }
         pairs::mark_mismatches(files.iter_mut().filter_map(|file| file.object.as_mut().ok()).collect());
         for file in files.iter_mut().filter(|file| !file.is_among(unchecked)) {
@@ -199,25 +287,26 @@ impl ObjectFile {
     }
 }
 
-fn read_attributes(path: &Path) -> Result<StoredAttributes, String> {
-    StoredAttributes::parse(&read_locked(path).map_err(|error| format!("the file cannot be read: {error}"))?)
+fn read_token_file(directory: &Directory) -> Result<(StoredAttributes, String), Failure> {
+    let file =
+        read_locked(directory, OLD_TOKEN_FILE).map_err(|error| format!("the file cannot be read: {error}"));
+    file.and_then(|file| parse_token_file(&file).ok_or_else(|| format::DAMAGED.into())).map_err(|reason| {
+        failure!("{}: {reason}.", directory.path().join(OLD_TOKEN_FILE).display())
+            .hint("restore that file, or move its directory out of the directory of tokens.")
+    })
 }
 
 /// SoftHSM2 truncates a file and writes it again, under a lock on that file.
-fn read_locked(path: &Path) -> io::Result<Secret> {
-    let mut file =
-        File::options().read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(path)?;
+fn read_locked(directory: &Directory, name: impl AsRef<Path>) -> io::Result<Secret> {
+    let mut file = directory.read_file(name)?;
     let start = Instant::now();
     while let Err(Errno::AGAIN | Errno::ACCESS) = fcntl_lock(&file, FlockOperation::NonBlockingLockShared) {
         if start.elapsed() > LOCK_TIMEOUT {
-            return Err(io::Error::other("another program keeps it locked"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "another program keeps it locked"));
         }
         std::thread::sleep(LOCK_POLL_INTERVAL);
     }
     let metadata = file.metadata()?;
-    if !metadata.is_file() {
-        return Err(io::Error::other("it is not a regular file"));
-    }
     if metadata.len() > MAX_FILE_LENGTH {
         return Err(io::Error::other(format!("it is larger than {} MiB", MAX_FILE_LENGTH >> 20)));
     }

@@ -1,15 +1,18 @@
 //! The drop-in's slots: one for each token that C_Initialize finds, and a spare one in which C_InitToken makes another.
 
 use crate::configuration::{self, DropInConfig, place_slot};
-use crate::directory::{self, DRAFT_PREFIX, DraftDirectory, read_serial, serial_of, slot_number};
+use crate::directory::{self, read_serial, serial_of, slot_number};
+use crate::draft::{DRAFT_PREFIX, DraftDirectory};
 use std::path::{Path, PathBuf};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::directory::Directory;
+use strongroom_base::error::{Error, Result, with_quiet_reason};
 use strongroom_base::failure::{Failure, failure};
+use strongroom_base::format::format_names;
 use strongroom_base::path::parent_directory;
 use strongroom_model::Id;
 use strongroom_model::config::{Config, SlotConfig};
 use strongroom_session::Library;
-use strongroom_store::report_setup_error;
+use strongroom_store::{report_setup_error, warn_once};
 use strongroom_token::{MAX_PIN_LENGTH, Token};
 
 pub const PIN_LENGTHS: std::ops::RangeInclusive<usize> = 4..=MAX_PIN_LENGTH;
@@ -31,14 +34,21 @@ fn find_slots(config: &DropInConfig) -> std::result::Result<Vec<SlotConfig>, Fai
     if let Some(old) = found.unconverted.first() {
         return Err(build_unconverted_error(old));
     }
-    for directory in &found.unreadable {
-        log::warn!("{} is skipped: this account cannot read it", directory.display());
+    // A token that is hidden in silence would be taken for absent, and made again.
+    if !found.unreadable.is_empty() {
+        let names: Vec<_> = found.unreadable.iter().map(|path| path.display().to_string()).collect();
+        warn_once(format!("skipping what this account cannot read: {}", format_names(&names)));
     }
+    found
+        .unusable
+        .iter()
+        .for_each(|(path, reason)| warn_once(format!("skipping {}: {reason}", path.display())));
     let place = |directory: &PathBuf| {
         let serial = read_serial(directory);
         place_slot(&config.slot, slot_number(&serial), directory, Some(serial))
     };
     let mut slots: Vec<_> = found.ours.iter().map(place).collect();
+    skip_broken_twins(&mut slots);
     slots.push(build_spare(&config.slot, &config.token_directory, &Vec::from_iter(&slots)));
     slots.sort_by_key(|slot| slot.id);
     if let Some([one, other]) = slots.array_windows().find(|[one, other]| one.id == other.id) {
@@ -48,6 +58,25 @@ fn find_slots(config: &DropInConfig) -> std::result::Result<Vec<SlotConfig>, Fai
         ));
     }
     Ok(slots)
+}
+
+/// Of the tokens that share a slot number, leaves out those that cannot be opened. Others are never opened here.
+fn skip_broken_twins(slots: &mut Vec<SlotConfig>) {
+    let mut numbers: Vec<_> = slots.iter().map(|slot| slot.id).collect();
+    numbers.sort_unstable();
+    let shared: Vec<_> =
+        numbers.array_windows().filter(|[one, other]| one == other).map(|[one, _]| *one).collect();
+    slots.retain(|slot| {
+        let warn = |reason: &String| {
+            warn_once(format!("skipping {}: {reason}", parent_directory(&slot.path).display()))
+        };
+        !shared.contains(&slot.id) || read_label(slot.clone()).inspect_err(warn).is_ok()
+    });
+}
+
+/// The error is the reason why the token cannot be opened.
+fn read_label(slot: SlotConfig) -> std::result::Result<String, String> {
+    with_quiet_reason(|| Token::new(slot).info()).map(|info| info.label).map_err(|(_, reason)| reason)
 }
 
 pub fn build_unconverted_error(token: &Path) -> Failure {
@@ -99,16 +128,10 @@ pub fn init_token(library: &Library, id: u64, pin: &[u8], label: &str) -> Result
     while library.token(slot_number(&serial_of(name))).is_ok() {
         name = Id::random()?;
     }
-    let directory = create_token(slot, name, pin, label)?;
-    let taken = place_slot(slot, id, &directory, Some(serial_of(name)));
-    if library.add_slot(|slots| slots.contains(&slot).then_some(taken)) {
-        return Ok(());
-    }
-    let _ = std::fs::remove_dir_all(directory);
-    Err(Error::FunctionFailed.because("another thread has taken the spare slot: list the slots again"))
+    take_spare_slot(library, slot, name, pin, label)
 }
 
-fn create_token(spare: &SlotConfig, name: Id, pin: &[u8], label: &str) -> Result<PathBuf> {
+fn take_spare_slot(library: &Library, spare: &SlotConfig, name: Id, pin: &[u8], label: &str) -> Result<()> {
     let parent = token_directory_of(spare);
     let failed = |error| {
         report_setup_error(
@@ -116,26 +139,54 @@ fn create_token(spare: &SlotConfig, name: Id, pin: &[u8], label: &str) -> Result
             format!("no token can be created in {}: {error}", parent.display()),
         )
     };
-    let draft = DraftDirectory::create(parent, name).map_err(failed)?;
-    Token::new(place_slot(spare, spare.id, &draft.path, None)).initialize(pin, label)?;
+    let held_parent = Directory::open(parent).map_err(failed)?;
+    let draft = DraftDirectory::create(&held_parent, name).map_err(failed)?;
+    Token::new(place_slot(spare, spare.id, &draft.directory.pinned_path(), None)).initialize(pin, label)?;
     spare.drop_in.iter().try_for_each(|slot| draft.apply_umask(slot.umask)).map_err(failed)?;
-    draft.publish().map_err(failed)
+    draft.publish().map_err(failed)?;
+    let taken = place_slot(spare, spare.id, &parent.join(name.to_string()), Some(serial_of(name)));
+    if library.add_slot(|slots| slots.contains(&spare).then_some(taken)) {
+        return Ok(());
+    }
+    draft.withdraw();
+    Err(Error::FunctionFailed.because("another thread has taken the spare slot: list the slots again"))
 }
 
-/// Returns the directories of the tokens that have this label and this serial number, as far as those are given.
+/// Selects tokens by their label and their serial number, as far as those are given.
+#[derive(Clone, Copy)]
+pub struct TokenSelection<'a> {
+    pub label: Option<&'a str>,
+    pub serial: Option<&'a str>,
+}
+
+impl TokenSelection<'_> {
+    /// `serial` is that of the token in `directory`.
+    pub fn matches(self, config: &DropInConfig, directory: &Path, serial: &str) -> bool {
+        let has_label =
+            |label| read_label(place_slot(&config.slot, 0, directory, None)).is_ok_and(|own| own == label);
+        self.serial.is_none_or(|wanted| wanted == serial) && self.label.is_none_or(has_label)
+    }
+}
+
+/// Returns the directories of the selected tokens.
 pub fn find_tokens(
     config: &DropInConfig,
-    label: Option<&str>,
-    serial: Option<&str>,
+    selection: TokenSelection<'_>,
 ) -> std::result::Result<Vec<PathBuf>, Failure> {
     let mut found = directory::scan(&config.token_directory)?;
-    found.ours.retain(|directory| {
-        let info = || Token::new(place_slot(&config.slot, 0, directory, None)).info();
-        serial.is_none_or(|serial| serial == read_serial(directory))
-            && label.is_none_or(|label| info().is_ok_and(|info| info.label == label))
-    });
+    found.ours.retain(|directory| selection.matches(config, directory, &read_serial(directory)));
     match found.unconverted.first() {
         Some(old) if found.ours.is_empty() => Err(build_unconverted_error(old)),
         _ => Ok(found.ours),
     }
+}
+
+/// Returns the directories that may hold a token whose label cannot be read, each with the reason.
+pub fn list_unopened(config: &DropInConfig) -> Vec<(PathBuf, String)> {
+    let found = directory::scan(&config.token_directory).unwrap_or_default();
+    let try_open =
+        |path: PathBuf| Some((path.clone(), read_label(place_slot(&config.slot, 0, &path, None)).err()?));
+    let unreadable =
+        found.unreadable.into_iter().map(|path| (path, "this account cannot read it".to_owned()));
+    found.ours.into_iter().filter_map(try_open).chain(found.unusable).chain(unreadable).collect()
 }

@@ -135,7 +135,7 @@ pub fn report_setup_error(error: Error, reason: String) -> Error {
 }
 
 /// Logs a warning, or prints it to standard error if logging is off. A process does so only once for each text.
-pub(crate) fn warn_once(warning: String) {
+pub fn warn_once(warning: String) {
     if !is_new_report(&warning) {
         return;
     }

@@ -36,9 +36,12 @@ pub(crate) use wal_hooks::{last_wal_conflict, take_wal_conflict};
 pub(crate) use wal_index::{WalIndexHeader, is_wal_checkpointed};
 
 use rusqlite::ffi;
-use std::ffi::{CStr, c_int, c_void};
+use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::ops::Range;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::OnceLock;
+use strongroom_base::directory::is_pinned;
 use strongroom_base::error::{Error, Result};
 
 const UNIX_VFS_NAME: &CStr = c"unix";
@@ -78,8 +81,13 @@ fn register_vfs() -> bool {
         return false;
     }
     let size = unix.szOsFile + frames::extra_file_size(unix.szOsFile);
-    let overridden =
-        ffi::sqlite3_vfs { zName: VFS_NAME.as_ptr(), szOsFile: size, xOpen: Some(open), ..*unix };
+    let overridden = ffi::sqlite3_vfs {
+        zName: VFS_NAME.as_ptr(),
+        szOsFile: size,
+        xOpen: Some(open),
+        xFullPathname: Some(resolve_path),
+        ..*unix
+    };
     // SAFETY: the name and the structure are never freed, and from here on only SQLite modifies the structure
     // (`pNext`).
     unsafe { ffi::sqlite3_vfs_register(Box::leak(Box::new(overridden)), 0) == ffi::SQLITE_OK }
@@ -130,6 +138,29 @@ pub(crate) fn keep_side_files(connection: &rusqlite::Connection) {
             ffi::SQLITE_FCNTL_PERSIST_WAL,
             argument,
         );
+    }
+}
+
+/// `xFullPathname`: calls SQLite's implementation, which resolves links, unless the path is below a held directory.
+unsafe extern "C" fn resolve_path(
+    _: *mut ffi::sqlite3_vfs,
+    path: *const c_char,
+    capacity: c_int,
+    to: *mut c_char,
+) -> c_int {
+    // SAFETY: SQLite passes a NUL-terminated path, and a separate buffer of `capacity` bytes.
+    unsafe {
+        let name = CStr::from_ptr(path);
+        let length = name.count_bytes() + 1;
+        if is_pinned(Path::new(OsStr::from_bytes(name.to_bytes())))
+            && usize::try_from(capacity).is_ok_and(|capacity| length <= capacity)
+        {
+            std::ptr::copy_nonoverlapping(path, to, length);
+            return ffi::SQLITE_OK;
+        }
+        let unix = ffi::sqlite3_vfs_find(UNIX_VFS_NAME.as_ptr());
+        let resolve = unix.as_ref().and_then(|unix| unix.xFullPathname);
+        resolve.map_or(ffi::SQLITE_CANTOPEN, |resolve| resolve(unix, path, capacity, to))
     }
 }
 

@@ -8,13 +8,13 @@ use crate::output::{CommandResult, Failure, Output, failure};
 use crate::progress::Progress;
 use serde_json::json;
 use std::path::{Path, PathBuf};
+use strongroom_base::directory::locate;
 use strongroom_base::notices::queue_notice;
-use strongroom_base::path::parent_directory;
-use strongroom_base::real_path::real_path;
 use strongroom_model::token::Role;
 use strongroom_softhsm2::configuration::DropInConfig;
 use strongroom_softhsm2::conversion::{TokenConversion, TokenPins};
 use strongroom_softhsm2::directory::{self, slot_number};
+use strongroom_softhsm2::draft::list_drafts;
 use strongroom_softhsm2::reader::{self, ObjectFile};
 
 /// Convert SoftHSM2's tokens for the drop-in, with their PINs, labels and slot numbers.
@@ -44,6 +44,8 @@ impl Run for ConvertTokens {
         }
         strongroom_model::config::become_drop_in();
         strongroom_store::keep_wal_until_close();
+        // Each token holds three descriptors until all are converted.
+        strongroom_daemon::serve::raise_open_file_limit();
         let config =
             if self.directory.is_some() { DropInConfig::load_or_default()? } else { DropInConfig::load()? };
         let directory = resolve(self.directory.as_ref().unwrap_or(&config.token_directory))?;
@@ -81,13 +83,13 @@ impl Run for ConvertTokens {
             "SoftHSM2 no longer finds these tokens. Install the drop-in before you start their programs."
                 .into(),
         );
-        for other in directory::scan(parent_directory(&tokens[0].directory))?.unconverted {
+        for other in directory::scan(tokens[0].parent.path())?.unconverted {
             queue_notice(format!(
                 "Warning: the drop-in does not start until {} is converted too.",
                 other.display()
             ));
         }
-        for (draft, _) in directory::list_drafts(parent_directory(&tokens[0].directory)).unwrap_or_default() {
+        for (draft, _) in list_drafts(&tokens[0].parent).unwrap_or_default() {
             queue_notice(format!(
                 "Warning: {} is an unfinished token, and may have keys. Delete it, unless a conversion is running.",
                 draft.display()
@@ -152,7 +154,5 @@ fn report_nothing_to_convert(path: &Path) -> CommandResult {
 
 /// Resolves the links in a path whose last part may not exist.
 fn resolve(path: &Path) -> Result<PathBuf, Failure> {
-    let by_parent =
-        |_| real_path(parent_directory(path)).map(|parent| parent.join(path.file_name().unwrap_or_default()));
-    real_path(path).or_else(by_parent).map_err(|error| failure!("{}: {error}.", path.display()))
+    locate(path).map(|location| location.path()).map_err(|error| failure!("{}: {error}.", path.display()))
 }

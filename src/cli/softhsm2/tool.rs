@@ -199,17 +199,18 @@ fn delete_token(options: &ToolOptions) -> Result<(), Failure> {
         .describe_selection()
         .ok_or_else(|| Failure::new("Choose a token with --token or --serial."))?;
     let config = DropInConfig::load()?;
-    let found = slots::find_tokens(
-        &config,
-        options.unpadded("token").as_deref(),
-        options.unpadded("serial").as_deref(),
-    )?;
+    let label = options.unpadded("token");
+    let serial = options.unpadded("serial");
+    let wanted = slots::TokenSelection { label: label.as_deref(), serial: serial.as_deref() };
+    let found = slots::find_tokens(&config, wanted)?;
     for name in found.iter().filter_map(|path| path.file_name()) {
         say(format_args!("Found token ({}) with matching {selection}.", name.display()));
     }
     let path = take_only(found, selection)?;
-    let is_erased = strongroom_softhsm2::directory::remove_token(&config, &path)
-        .map_err(|error| failure!("{} cannot be deleted: {error}.", path.display()))?;
+    let is_erased = strongroom_softhsm2::directory::remove_token(&config, &path, |held, serial| {
+        wanted.matches(&config, held, serial)
+    })
+    .map_err(|error| failure!("{} cannot be deleted: {error}.", path.display()))?;
     if !is_erased {
         print_stderr(format_args!(
             "{NAME}: the token is damaged or has another link, so programs that are logged in keep its keys.\n"
