@@ -98,8 +98,18 @@ impl Finding {
 impl Doctor {
     #[cfg(unix)]
     fn findings(&self, context: &mut Context) -> Result<Vec<Finding>, Failure> {
-        let usable = context.config().is_ok();
-        let mut findings = vec![files::check_module_installed(), check_configuration(context, usable)];
+        let failure = context.config().err();
+        let usable = failure.is_none();
+        // With --softhsm2-token, the configuration may be sound, and the token be what is wrong.
+        let token_failure = failure.filter(|_| {
+            context.options.softhsm2_token.is_some()
+                && strongroom_softhsm2::configuration::DropInConfig::load().is_ok()
+        });
+        let configuration = check_configuration(context, usable || token_failure.is_some());
+        let mut findings = vec![files::check_module_installed(), configuration];
+        findings.extend(
+            token_failure.map(|failure| Finding::error("token", "it cannot be selected", failure.to_line())),
+        );
         if usable {
             files::check_slots(context, self.quick, &mut findings)?;
             findings.extend(log::check_recent_errors(context)?);

@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Error, Result, with_reasons};
 use strongroom_base::lock::locked;
 use strongroom_base::real_path::real_path;
 use strongroom_base::warning::print_warning;
@@ -132,6 +132,26 @@ pub fn report_setup_error(error: Error, reason: String) -> Error {
         print_warning(&reason);
     }
     error.because(reason)
+}
+
+/// Runs `open`, which opens or reads the token at `path`. If it fails and logging is off, the reasons are printed to
+/// standard error, once each. Programs take a token that they cannot open for absent, and may create another.
+pub fn report_why_unusable<T>(path: &Path, open: impl FnOnce() -> Result<T>) -> Result<T> {
+    if log::max_level() != log::LevelFilter::Off {
+        return open();
+    }
+    let (result, reasons) = with_reasons(open);
+    for (_, reason) in reasons.iter().filter(|_| result.is_err()) {
+        let name = path.display().to_string();
+        if reason.contains(&name) {
+            warn_once(reason.clone());
+        } else {
+            warn_once(format!("{name}: {reason}"));
+            // For `is_reported`.
+            is_new_report(reason);
+        }
+    }
+    result
 }
 
 /// Logs a warning, or prints it to standard error if logging is off. A process does so only once for each text.

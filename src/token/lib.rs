@@ -289,7 +289,8 @@ impl Token {
         if !Store::exists(&self.config) {
             return Err(Error::TokenNotRecognized);
         }
-        let store = Arc::new(Store::open(&self.config)?);
+        let store =
+            Arc::new(strongroom_store::report_why_unusable(self.path(), || Store::open(&self.config))?);
         *slot = Some(Arc::clone(&store));
         drop(slot);
         self.end_logins_of_previous_token(&store);

@@ -370,3 +370,16 @@ class Directories(Case):
         self.ours.generate(token=True, value_len=32)
         self.assertEqual(len(self.ours.find(CLASS="CKO_SECRET_KEY")), 1)
         self.assertIn("CKR_PIN_LOCKED", self.sh(f"for n in 1 2 3 4 5; do {TOOL}$n -O || true; done; {SIGN}", fails=True))
+
+    def test_a_damaged_token_is_never_absent_without_a_reason(self):
+        token = self.ours.make_token()
+        self.sh(f"cp -a {token} whole")
+        for damage, reason in [("dd if=/dev/urandom of=token.db bs=4096 seek=1 count=1 conv=notrunc", "malformed"),
+                               ("truncate -s 9000 token.db", "malformed"), ("rm token.seal", "seal key"),
+                               ("echo junk >token.db", "not a token file")]:
+            with self.subTest(damage):
+                self.sh(f"cp -a whole/* {token}; cd {token}; {damage}")
+                self.assertIn(reason, self.ours.run(f"{TOOL} --token-label one -O").stderr)
+                self.assertIn(reason, self.sh("softhsm2-util --show-slots", fails=True))
+                diagnosis = self.ours.run(f"{COMMAND} doctor 2>&1").stdout
+                self.assertRegex(diagnosis, f"configuration +ok(?s:.*){token} cannot be opened: .*{reason}")

@@ -8,6 +8,7 @@ use crate::output::{Failure, failure};
 use std::fmt::Display;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::ExitCode;
 use strongroom_base::error::with_reasons;
@@ -42,7 +43,11 @@ fn carry_out(action: ToolAction, options: &ToolOptions) -> Result<(), Failure> {
     let module =
         || options.get("module").map_or_else(|| Ok(Module::own()?), |path| Module::load(Path::new(path)));
     match action {
-        ToolAction::ShowSlots => show_slots(&module()?)?,
+        ToolAction::ShowSlots => {
+            if !show_slots(&module()?)? && !options.has("module") {
+                check_own_tokens_open()?;
+            }
+        }
         ToolAction::InitToken => init_token(&module()?, options)?,
         ToolAction::Import => {
             let module = module()?;
@@ -74,16 +79,30 @@ pub(super) fn say(line: impl Display) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-fn show_slots(module: &Module) -> Result<(), Failure> {
+/// Returns whether every slot could be described.
+fn show_slots(module: &Module) -> Result<bool, Failure> {
     say("Available slots:");
+    let mut is_complete = true;
     for slot in module.slots()? {
         say(format_args!("Slot {slot}"));
-        explain_failure(|| {
+        is_complete &= explain_failure(|| {
             say(module.describe_slot(slot)?.trim_end_matches('\n'));
             Ok(())
         });
     }
-    Ok(())
+    Ok(is_complete)
+}
+
+/// A neighbour's damaged token is no reason to fail, because it would stop everybody's scripts.
+fn check_own_tokens_open() -> Result<(), Failure> {
+    let is_own =
+        |path: &Path| path.metadata().is_ok_and(|found| found.uid() == rustix::process::geteuid().as_raw());
+    match slots::list_unopened(&DropInConfig::load()?).into_iter().find(|(path, _)| is_own(path)) {
+        Some((path, _)) => {
+            Err(failure!("The token in {} cannot be opened, so its label is not listed.", path.display()))
+        }
+        None => Ok(()),
+    }
 }
 
 fn show_config(options: &ToolOptions) -> Result<(), Failure> {
