@@ -28,7 +28,7 @@ pub use drop_in::{DropInSlot, advise_softhsm2_conf, become_drop_in, describe_set
 pub use host_name::{is_same_host, resolve_host_name};
 pub use kms::{KmsAccessRule, KmsConfig, KmsUser, principal_may_use_key};
 pub use password::{SlotPassword, parse_password_file, passphrase_spellings, trim_line_endings};
-pub use paths::{base_directory, distrust_environment, variable, variable_even_if_empty};
+pub use paths::{base_directory, distrust_environment, is_environment_distrusted, variable};
 pub use remote_slot::{Address, MAX_HOSTS, RemoteSlot};
 pub use service::{ClientConfig, ServiceConfig};
 pub use strongroom_base::text::{read_small, text};

@@ -2,6 +2,7 @@
 //! `strongroom.` and still serve both.
 
 use crate::directory::{SEAL_FILE, TOKEN_FILE};
+use rustix::fs::{Access, access};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -15,6 +16,9 @@ use strongroom_model::mechanism;
 /// The system's file on Debian; on Fedora and Alpine; and after a build from source.
 const SYSTEM_FILES: [&str; 3] =
     ["/etc/softhsm/softhsm2.conf", "/etc/softhsm2.conf", "/usr/local/etc/softhsm2.conf"];
+/// An account's own file, below its home directory.
+const OWN_FILE: &str = ".config/softhsm2/softhsm2.conf";
+const ADVICE: &str = "set SOFTHSM2_CONF to a readable file with the line: directories.tokendir = DIRECTORY";
 const DEFAULT_TOKEN_DIRECTORY: &str = "/var/lib/softhsm/tokens";
 /// OWASP's minimum for Argon2id, because scripts log in hundreds of times.
 const DEFAULT_COST: [(&str, &str); 2] =
@@ -32,23 +36,39 @@ pub struct DropInConfig {
     pub slot: SlotConfig,
 }
 
-/// Returns the path of the configuration. `SOFTHSM2_CONF` has no fallback, even if it is empty.
+/// Returns the path of the configuration, unless there is none that this program may use.
 pub fn find() -> Option<PathBuf> {
-    if let Some(path) = config::variable_even_if_empty("SOFTHSM2_CONF") {
-        return Some(path.into());
-    }
-    let own = config::variable("HOME").map(|home| Path::new(&home).join(".config/softhsm2/softhsm2.conf"));
+    choose_file().ok()
+}
+
+/// Returns the file that SoftHSM2 would read. A privileged program must not obey a file that its caller has chosen, and
+/// fails, because the system's file would send it to other tokens.
+fn choose_file() -> Result<PathBuf, Failure> {
     // A system's file that this account cannot read must not send it to the tokens of another file.
-    let system =
-        || SYSTEM_FILES.map(PathBuf::from).into_iter().find(|path| path.try_exists().unwrap_or(true));
-    own.filter(|path| File::open(path).is_ok()).or_else(system)
+    let system = SYSTEM_FILES.map(PathBuf::from).into_iter().find(|path| path.try_exists().unwrap_or(true));
+    match find_callers_file() {
+        Some(own) if config::is_environment_distrusted() && Some(&own) != system.as_ref() => Err(failure!(
+            "This program has a file capability or a set-ID bit, so it does not trust the configuration \"{}\" that \
+             its caller has chosen: put the settings into {}, and do without SOFTHSM2_CONF and ~/{OWN_FILE}. Under \
+             systemd, AmbientCapabilities= can replace a file capability.",
+            own.display(),
+            system.as_deref().unwrap_or(Path::new(SYSTEM_FILES[0])).display()
+        )),
+        own => own.or(system).ok_or_else(|| failure!("There is no softhsm2.conf: {ADVICE}")),
+    }
+}
+
+/// `SOFTHSM2_CONF` has no fallback, even if it is empty. Without HOME, the password database names the home directory.
+fn find_callers_file() -> Option<PathBuf> {
+    // Like SoftHSM2, this asks whether the real user can read the file.
+    let own =
+        || Some(std::env::home_dir()?.join(OWN_FILE)).filter(|path| access(path, Access::READ_OK).is_ok());
+    std::env::var_os("SOFTHSM2_CONF").map(PathBuf::from).or_else(own)
 }
 
 impl DropInConfig {
     pub fn load() -> Result<DropInConfig, Failure> {
-        const ADVICE: &str =
-            "set SOFTHSM2_CONF to a readable file with the line: directories.tokendir = DIRECTORY";
-        let path = find().ok_or_else(|| failure!("There is no softhsm2.conf: {ADVICE}"))?;
+        let path = choose_file()?;
         let text = read_small(&path).map_err(|error| {
             failure!("The configuration \"{}\" cannot be read: {error}; {ADVICE}", path.display())
         })?;

@@ -123,3 +123,23 @@ class Neighbours(Case):
     def test_a_token_that_cannot_be_read_is_named(self):
         self.make_token(NEIGHBOUR, "theirs", "$PWD/ours")
         self.assertIn("cannot read: ", self.as_account(MEMBER, "pkcs11-tool --module $MODULE -L 2>&1 >/dev/null"))
+
+    def test_without_home_the_password_database_leads_to_the_configuration(self):
+        self.sh(f"""install -D softhsm2.conf home/.config/softhsm2/softhsm2.conf; chmod -R a+rX home
+            (cat /etc/passwd; echo member:x:{MEMBER}:{MEMBER}::$PWD/home:/bin/sh) >passwd""")
+        for prefix in (REAL, "$PWD/ours"):
+            self.make_token(MEMBER, "found", prefix)
+            for home in ("-u HOME", "HOME="):
+                tool = f"setpriv --reuid={MEMBER} --regid={MEMBER} --groups=7000 {prefix}/bin/softhsm2-util --show-slots"
+                self.sh(f'unshare --mount bash -ec "mount --bind passwd /etc/passwd; env -u SOFTHSM2_CONF {home} {tool}" | grep found')
+            self.sh("rm -r lib/tokens/found")
+
+    def test_a_privileged_program_opens_no_other_directory_in_silence(self):
+        self.make_token(MEMBER, "found", "$PWD/ours")
+        self.sh("""install -D -m 644 softhsm2.conf .config/softhsm2/softhsm2.conf; chmod -R a+rX .config
+            cp /usr/bin/pkcs11-tool tool; setcap cap_ipc_lock=+ep tool""")
+        for environment in ("", "-u SOFTHSM2_CONF"):
+            self.assertIn("does not trust", self.as_account(MEMBER, f"env {environment} ./tool --module $MODULE -L", fails=True))
+        tool = f"setpriv --reuid={MEMBER} --regid={MEMBER} --groups=7000 ./tool --module $PWD/ours/lib/softhsm/libsofthsm2.so -L"
+        for environment in ("SOFTHSM2_CONF=/etc/softhsm/softhsm2.conf", "-u SOFTHSM2_CONF HOME=/"):
+            self.sh(f'unshare --mount bash -ec "mount --bind .config/softhsm2 /etc/softhsm; env {environment} {tool}" | grep found')

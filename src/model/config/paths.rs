@@ -36,17 +36,14 @@ pub fn distrust_environment() {
     IS_ENVIRONMENT_IGNORED.store(true, Ordering::Relaxed);
 }
 
+pub fn is_environment_distrusted() -> bool {
+    IS_ENVIRONMENT_IGNORED.load(Ordering::Relaxed)
+}
+
 /// Returns the value of an environment variable. Returns `None` if it is unset or empty, or after
 /// `distrust_environment` was called.
 pub fn variable(name: &str) -> Option<OsString> {
-    variable_even_if_empty(name).filter(|value| !value.is_empty())
-}
-
-pub fn variable_even_if_empty(name: &str) -> Option<OsString> {
-    if IS_ENVIRONMENT_IGNORED.load(Ordering::Relaxed) {
-        return None;
-    }
-    std::env::var_os(name)
+    std::env::var_os(name).filter(|value| !value.is_empty() && !is_environment_distrusted())
 }
 
 /// Returns an XDG base directory: the value of the variable, or else a directory under `HOME`.
