@@ -31,7 +31,7 @@ pub(crate) struct SourceOptions {
     /// Take only the token with this label or serial number.
     #[arg(long, value_name = "LABEL")]
     pub(crate) from_token: Option<String>,
-    /// Take the object in this file, although it does not match its check value or its other half.
+    /// Take the object in this file, although it does not match its check value or its other half, or is from 2.3.0.
     #[arg(long, value_name = "OBJECT")]
     unchecked: Vec<String>,
 }

@@ -142,6 +142,14 @@ class Migration(Case):
         self.sh(f"cd {self.token}; truncate -s 100G large.object; mkfifo pipe.object; mkdir directory.object")
         self.assertEqual(sorted(self.outcomes()), ["failed"] * (len(whole) + 3) + ["imported"])
 
+    def test_a_key_of_softhsm2_2_3_0_is_taken_unchecked(self):
+        self.real.sh(f"{TOOL} --keygen --key-type AES:16 --private")
+        [path] = self.object_files()
+        path.write_bytes(path.read_bytes().removesuffix(struct.pack(">QQQ", 0x40000600, 5, 0)))
+        self.assertRegex(self.sh(CONVERT, fails=True), "SoftHSM2 2.3.0.*--unchecked")
+        self.sh(f"{CONVERT} --unchecked {path.stem}")
+        self.assertIn("AES length 16", self.sh(f"{TOOL} -O"))
+
     def test_altered_values_are_refused(self):
         self.real.log_in()
         self.real.generate(token=True, value_len=32)

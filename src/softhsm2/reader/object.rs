@@ -63,9 +63,16 @@ impl OldObject {
             remarks.push("now has the standard's key type, CKK_EC_MONTGOMERY");
         }
         let validated = with_quiet_reason(|| validate(template.clone())).map_err(|(_, reason)| reason)?;
-        let mismatch = (!matches_check_value(stored, key, &template, &validated)).then_some(
-            "its value does not match its check value, so the file was altered, or SoftHSM2 has derived the key",
-        );
+        let mismatch = if !matches_check_value(stored, key, &template, &validated) {
+            Some(
+                "its value does not match its check value, so the file was altered, or SoftHSM2 has derived the key",
+            )
+        } else {
+            lacks_mechanisms(stored, class).then_some(
+                "it lacks CKA_ALLOWED_MECHANISMS, so SoftHSM2 2.3.0 has written it, or a truncation has removed that \
+                 restriction",
+            )
+        };
         Ok(OldObject { template, validated, remarks, mismatch })
     }
 
@@ -124,10 +131,14 @@ fn is_whole(stored: &StoredAttributes, class: u64) -> bool {
         CKO_PRIVATE_KEY | CKO_SECRET_KEY => &[CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_UNWRAP_TEMPLATE],
         _ => &[],
     };
-    let lacks_mechanisms =
-        !required.is_empty() && stored.has(CKA_DESTROYABLE) && !stored.has(CKA_ALLOWED_MECHANISMS);
-    !lacks_mechanisms
-        && required.iter().chain(&[CKA_PRIVATE, CKA_LABEL, CKA_COPYABLE]).all(|kind| stored.has(*kind))
+    required.iter().chain(&[CKA_PRIVATE, CKA_LABEL, CKA_COPYABLE]).all(|kind| stored.has(*kind))
+}
+
+/// A key's last attribute came in SoftHSM2 2.4.0, one release after CKA_DESTROYABLE.
+fn lacks_mechanisms(stored: &StoredAttributes, class: u64) -> bool {
+    matches!(class, CKO_PUBLIC_KEY | CKO_PRIVATE_KEY | CKO_SECRET_KEY)
+        && stored.has(CKA_DESTROYABLE)
+        && !stored.has(CKA_ALLOWED_MECHANISMS)
 }
 
 fn list_remarks(stored: &StoredAttributes, class: u64) -> Vec<&'static str> {
