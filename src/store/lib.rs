@@ -88,7 +88,7 @@ pub use key_ring::{KeyRing, ReencryptCursor};
 pub use key_slot::{KeySlotKey, UnlockedKeySlot};
 pub use leftover_wal::WalRemedy;
 pub use location::{is_reported, report_setup_error, report_why_unusable, warn_once};
-pub use new_file::{create_directory, create_file};
+pub use new_file::{create_directory, create_file, open_side_file, read_side_file};
 pub use outbox::{OutboxMark, OutboxPriority};
 pub use provider::{
     SealProvider, check_key_material, explain_kubernetes_mode, forbidden_mode_bits, passphrase,

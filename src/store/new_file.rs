@@ -5,9 +5,11 @@ use super::connection::io_error;
 use super::parent_directory;
 use rustix::fs::OFlags;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::Read;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 use strongroom_base::descriptors::avoid_standard_streams;
+use strongroom_base::directory::require_regular;
 use strongroom_base::error::Result;
 
 /// Creates a new file. If `owner_from` is set, the file gets that path's owner, so that files created by root stay
@@ -22,6 +24,21 @@ pub fn create_file(path: &Path, mode: u32, owner_from: Option<&Path>) -> std::io
     copy_owner(&file, owner_from);
     grant_group_access(path);
     Ok(file)
+}
+
+/// Opens a file that Strongroom itself has created beside a token. Whoever can write there may have replaced it, so this
+/// follows no link and waits for no pipe.
+pub fn open_side_file(path: &Path, options: &mut OpenOptions) -> std::io::Result<File> {
+    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+    options.custom_flags(flags).open(path).and_then(require_regular)
+}
+
+/// Reads a small file as [`open_side_file`] opens it.
+pub fn read_side_file(path: &Path) -> std::io::Result<Vec<u8>> {
+    const MAX_LENGTH: u64 = 1 << 20;
+    let mut content = Vec::with_capacity(256);
+    open_side_file(path, File::options().read(true))?.take(MAX_LENGTH).read_to_end(&mut content)?;
+    Ok(content)
 }
 
 /// Creates a directory and any missing parents, with mode 0700. With `owner_from`, they get that path's owner.

@@ -16,6 +16,7 @@ mod key_versions;
 mod large_files;
 mod module_interop;
 mod options;
+mod other_accounts;
 mod secret_files;
 mod softhsm2_migration;
 mod systemd_units;

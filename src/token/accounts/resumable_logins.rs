@@ -13,12 +13,14 @@ use crate::records::login::seconds_since_boot;
 use crate::records::user::ReadUsers;
 use crate::records::user_keys::UserKeys;
 use crate::{Login, Token};
+use std::ffi::OsStr;
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use strongroom_base::directory::{Directory, check_links};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, derive};
 use strongroom_model::Id;
@@ -30,6 +32,10 @@ use strongroom_store::{ReadRecords, Store};
 /// A plaintext header precedes them: the boot id, the user id, the login time (seconds since boot, u64 big-endian) and
 /// the user's logout counter (u64 big-endian). Files written by an old release (build 02bb76b) have no counter.
 const ENCRYPTED_KEYS_LENGTH: usize = 12 + 64 + 16;
+
+fn is_login_file_name(name: &OsStr) -> bool {
+    name.len() == 32 && name.as_encoded_bytes().iter().all(u8::is_ascii_hexdigit)
+}
 
 /// Returns the user that a login file belongs to, or `None` if the file is truncated or from an earlier boot.
 fn parse_login_file_user(file: &[u8], boot: &[u8]) -> Option<Id> {
@@ -79,6 +85,7 @@ impl Token {
             created.or_else(
                 |error| if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) },
             )?;
+            check_links(&self.login_directory())?;
             let mut file = OpenOptions::new()
                 .write(true)
                 .create_new(true)
@@ -108,11 +115,13 @@ impl Token {
     /// of that user's saved-login files.
     pub fn prune_resumable_logins(&self, ended: Option<Id>) {
         let Ok(boot) = boot_id() else { return };
-        for file in std::fs::read_dir(self.login_directory()).into_iter().flatten().flatten() {
-            let user =
-                std::fs::read(file.path()).ok().and_then(|content| parse_login_file_user(&content, &boot));
+        // Root may be doing this in the service's directory.
+        let Ok(directory) = Directory::open(&self.login_directory()) else { return };
+        for name in directory.list().unwrap_or_default().into_iter().filter(|name| is_login_file_name(name)) {
+            let content = strongroom_store::read_side_file(&directory.join(&name));
+            let user = content.ok().and_then(|content| parse_login_file_user(&content, &boot));
             if user.is_none() || user == ended {
-                let _ = std::fs::remove_file(file.path());
+                let _ = std::fs::remove_file(directory.join(name));
             }
         }
     }
