@@ -5,33 +5,56 @@
 
 use crate::context::Context;
 use crate::output::{CommandResult, Output, failure};
+use rustix::fs::OFlags;
 use serde_json::json;
-use std::fs::{self, Permissions};
-use std::io::Result;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::fs::{self, File, Permissions};
+use std::io::{Error, ErrorKind, Result};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+use strongroom_base::directory::{Directory, locate, require_regular};
 use strongroom_base::hint::hint;
-use strongroom_base::real_path::real_path;
 use strongroom_daemon::setup::lookup_group_id;
 use strongroom_model::backup::BACKUP_EXTENSION;
+use strongroom_store::open_side_file;
 
-/// Sets a file's owner, group and mode. Never follows a symbolic link, because root may run this in a directory that
-/// others can write to.
-fn set_ownership(path: &Path, owner: Option<u32>, group: u32, mode: u32) -> Result<()> {
-    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-    let file = fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-    // Change the group before the mode, so that the old group never gets the new permissions.
-    fchown(&file, owner, Some(group))?;
-    file.set_permissions(Permissions::from_mode(mode))
+/// An open file or directory, with the owner and the mode that it is to get. Root may run this in a directory that others
+/// can write to, so nothing is changed by its path.
+struct Change {
+    file: File,
+    owner: Option<u32>,
+    mode: u32,
 }
 
-/// Shares a directory with the group, along with the files in it that `is_ours` accepts.
-fn share_directory(directory: &Path, group: u32, is_ours: impl Fn(&str) -> bool) -> Result<()> {
-    set_ownership(directory, None, group, 0o2770)?;
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        if entry.file_type()?.is_file() && entry.file_name().to_str().is_some_and(&is_ours) {
-            set_ownership(&entry.path(), None, group, 0o660)?;
+impl Change {
+    fn apply(&self, group: u32) -> Result<()> {
+        // Change the group before the mode, so that the old group never gets the new permissions.
+        fchown(&self.file, self.owner, Some(group))?;
+        self.file.set_permissions(Permissions::from_mode(self.mode))
+    }
+
+    /// Fails for a file with a second name, which may be anybody's.
+    fn of_file(file: Result<File>, path: &Path, owner: Option<u32>, mode: u32) -> Result<Change> {
+        let named = |error: Error| Error::new(error.kind(), format!("{}: {error}", path.display()));
+        let file = file.and_then(require_regular).map_err(named)?;
+        if file.metadata()?.nlink() > 1 {
+            return Err(named(Error::other("it has another hard link, so replace it by a copy first")));
+        }
+        Ok(Change { file, owner, mode })
+    }
+}
+
+/// Shares a directory with the group, along with the files in it that `is_ours` accepts. `changes` receives each step.
+fn share_directory(
+    directory: &Directory,
+    is_ours: impl Fn(&str) -> bool,
+    changes: &mut dyn FnMut(Change) -> Result<()>,
+) -> Result<()> {
+    changes(Change { file: directory.reopen()?, owner: None, mode: 0o2770 })?;
+    for name in directory.list()? {
+        let path = directory.join(&name);
+        if name.to_str().is_some_and(&is_ours) && path.symlink_metadata().is_ok_and(|entry| entry.is_file()) {
+            let file = open_side_file(&path, File::options().read(true));
+            changes(Change::of_file(file, &directory.path().join(name), None, 0o660)?)?;
         }
     }
     Ok(())
@@ -55,8 +78,9 @@ pub(crate) fn share_token_with_group(context: &mut Context, group: &str) -> Comm
         failure!("There is no group {group} on this host.")
             .hint(hint!("create the group with `groupadd {group}`.", group))
     })?;
-    let file = real_path(token.path()).map_err(|e| failure!("{}: {e}.", token.path().display()))?;
-    let directory = file.parent().unwrap_or(Path::new("/"));
+    let location = locate(token.path()).map_err(|e| failure!("{}: {e}.", token.path().display()))?;
+    let file = location.path();
+    let directory = location.directory.path();
     let stem = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let file_name = file.file_name().unwrap_or_default().to_string_lossy();
     // Only the files that programs open. Others of a similar name may be secrets, such as token.pin.
@@ -87,18 +111,24 @@ pub(crate) fn share_token_with_group(context: &mut Context, group: &str) -> Comm
             .hint("move the token to a directory that they can reach, such as /var/lib/strongroom, and set it as `path` \
              for all of them."));
     }
-    let result = (|| {
+    let visit = |changes: &mut dyn FnMut(Change) -> Result<()>| {
         // Change the seal key file's owner first. Only root can do that, so for any other user the command fails before
         // it has changed anything.
-        seal.iter().try_for_each(|seal| set_ownership(&real_path(seal)?, Some(0), gid, 0o640))?;
-        share_directory(directory, gid, is_ours)?;
-        let backups = directory.join("backups");
-        if backups.is_dir() {
-            share_directory(&backups, gid, |name| name.ends_with(BACKUP_EXTENSION))
-        } else {
-            Ok(())
+        if let Some(seal) = &seal {
+            let file = locate(seal)?.open(OFlags::RDONLY | OFlags::NONBLOCK, 0);
+            changes(Change::of_file(file, seal, Some(0), 0o640)?)?;
         }
-    })();
+        share_directory(&location.directory, is_ours, changes)?;
+        match Directory::open(&directory.join("backups")) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(()),
+            backups => share_directory(&backups?, |name| name.ends_with(BACKUP_EXTENSION), changes),
+        }
+    };
+    visit(&mut |_| Ok(())).or_else(|error| match error.kind() {
+        ErrorKind::PermissionDenied => Ok(()),
+        _ => Err(failure!("{error}; nothing was changed.")),
+    })?;
+    let result = visit(&mut |change| change.apply(gid));
     result.map_err(|e| {
         failure!("{}: {e}.", directory.display()).hint("run this as root: root will own the seal key.")
     })?;
