@@ -76,6 +76,13 @@ static void count_down(const char *written) {
 
 static int ours(const char *path) {
     const char *folder = getenv("STEPS_FOLDER");
+    char link[64], directory[4096] = "";
+    int file;
+    /* A path may lead through the descriptor of a directory. */
+    if (sscanf(path, "/proc/self/fd/%d/", &file) == 1) {
+        snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+        if (readlink(link, directory, sizeof directory - 1) > 0) path = directory;
+    }
     return folder && !strncmp(path, folder, strlen(folder));
 }
 

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use strongroom_base::directory::check_links;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::text::{needs_escape, printable};
 use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
@@ -186,6 +187,7 @@ pub fn format_directory_protection_lines(source: &UnitSource) -> String {
 /// The line is empty if root owns the token, or if there is no token yet and its owner is guessed to be root, which
 /// prints a warning.
 pub fn format_user_line(file: &Path) -> Result<String, Failure> {
+    check_links(file).map_err(|error| failure!("{error}."))?;
     let owner = match std::fs::metadata(file) {
         Ok(metadata) => metadata.uid(),
         Err(error) => guess_token_owner(file, &error)?,

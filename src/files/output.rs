@@ -1,7 +1,7 @@
 //! Safe writing of output files. [`create_new`] never overwrites. A [`NewFile`] does not either, and gets its name only
 //! when it is complete. A [`PendingFile`] replaces a file atomically, so the previous contents survive a full disk.
 
-use crate::system::{self, real_path};
+use crate::system::{self, check_links, real_path};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -33,7 +33,8 @@ impl FileSensitivity {
 
 /// Creates a file that must not exist yet.
 pub fn create_new(path: &Path, contents: FileSensitivity) -> Result<File, Failure> {
-    contents.options().create_new(true).open(path).map_err(|error| build_write_error(path, &error))
+    let created = check_links(path).and_then(|()| contents.options().create_new(true).open(path));
+    created.map_err(|error| build_write_error(path, &error))
 }
 
 /// Creates and writes a file that must not exist yet. On error, removes the partial file, so that the command can be
@@ -50,6 +51,7 @@ pub fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) -> Result
 
 /// Replaces the only copy of a secret. Unlike a [`PendingFile`], it is never written in place.
 pub fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    check_links(path)?;
     let path = real_path(path)?;
     let temporary = create_hidden(&path, FileSensitivity::Secret)?;
     if !system::inherit(temporary.as_file(), &path, false)? {
@@ -142,6 +144,7 @@ impl PendingFile {
     /// Starts writing a file. `contents` sets the permissions of a new file; an existing file keeps its owner and
     /// permissions.
     pub fn with_contents(path: &Path, contents: FileSensitivity, is_input: bool) -> io::Result<PendingFile> {
+        check_links(path)?;
         let is_redirected = path.is_symlink() && path.is_file() && is_standard_output(path);
         if is_redirected && is_input {
             return Err(io::Error::other(
@@ -253,6 +256,7 @@ pub fn persist_under_free_name(
 }
 
 pub fn append_and_sync(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    check_links(path)?;
     let mut file = OpenOptions::new().append(true).create(true).open(path)?;
     file.write_all(bytes).and_then(|()| file.sync_all())
 }
@@ -281,7 +285,7 @@ impl NewFile {
     pub fn create(path: &Path, contents: FileSensitivity) -> Result<NewFile, Failure> {
         let created = match path.symlink_metadata() {
             Ok(_) => Err(ErrorKind::AlreadyExists.into()),
-            Err(_) => create_temporary(parent_directory(path), contents),
+            Err(_) => check_links(path).and_then(|()| create_temporary(parent_directory(path), contents)),
         };
         let (file, temporary_name) = created.map_err(|error| build_write_error(path, &error))?;
         Ok(NewFile { file, temporary_name, path: path.to_owned() })

@@ -16,6 +16,10 @@ pub const ADMINISTRATOR: &str = "an administrator";
 pub const END_OF_INPUT: &str = "Ctrl-Z";
 pub const TEMP_DIR_VARIABLE: &str = "TMP";
 
+pub fn check_links(_: &Path) -> io::Result<()> {
+    Ok(())
+}
+
 /// Returns options for writing. A new file inherits the ACL of its directory.
 pub fn private_file() -> OpenOptions {
     let mut options = OpenOptions::new();

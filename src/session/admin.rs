@@ -16,7 +16,7 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::Template;
 use strongroom_model::token::{Handle, HostsInfo, Role, SlotSettings, UserListing};
-use strongroom_store::create_file;
+use strongroom_store::{create_file, open_side_file};
 use strongroom_token::replica::freshness::SyncVerdict;
 use strongroom_token::{Access, Login, Token, UserInfo};
 
@@ -194,7 +194,8 @@ pub fn open_lock_file(token: &Token, extension: &str) -> std::io::Result<File> {
     let mode = std::fs::metadata(token.path()).map_or(0o600, |file| file.mode() & 0o666);
     // Ignore a failure to create the lock file: it usually exists already, and is opened below.
     let _ = create_file(&path, mode, Some(token.path()));
-    OpenOptions::new().write(true).open(&path).or_else(|_| File::open(&path))
+    open_side_file(&path, OpenOptions::new().write(true))
+        .or_else(|_| open_side_file(&path, OpenOptions::new().read(true)))
 }
 
 /// Locks the file that serialises key imports into this token. The lock is released when the returned file is dropped

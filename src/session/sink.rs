@@ -3,12 +3,13 @@
 //!
 //! No lock is taken, not even Rust's lock on standard error, because a forked child could inherit it locked.
 
-use std::fs::{File, Metadata, OpenOptions};
+use rustix::fs::OFlags;
+use std::fs::{File, Metadata};
 use std::io::{Result, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::descriptors::avoid_standard_streams;
-use strongroom_base::path::parent_directory;
+use strongroom_base::directory::locate;
 use strongroom_store::create_file;
 
 pub(crate) enum LogSink {
@@ -28,9 +29,11 @@ fn device_and_inode(found: &Metadata) -> (u64, u64) {
 }
 
 fn open(path: &Path, mode: u32) -> Result<File> {
+    // Root's program may log in a directory that others can write.
+    let location = locate(path)?;
     // Ignore the error if the file already exists. It is opened below in either case.
-    let _ = create_file(path, mode, Some(parent_directory(path)));
-    OpenOptions::new().append(true).create(true).mode(mode).open(path).and_then(avoid_standard_streams)
+    let _ = create_file(&location.pinned_path(), mode, Some(&location.directory.pinned_path()));
+    location.open(OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE, mode).and_then(avoid_standard_streams)
 }
 
 impl LogSink {

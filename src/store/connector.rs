@@ -22,7 +22,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use strongroom_base::directory::Directory;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::path::parent_directory;
 use strongroom_model::config::SlotConfig;
 
 /// The maximum number of attempts to open the token file. A read-only process retries while other processes are
@@ -104,8 +106,11 @@ impl Connector {
         let result = (|| {
             // Give the new token file the same owner as the seal key file (the key that unlocks it). The token then
             // stays accessible to that owner when root restores it from a backup.
-            create_file(&draft.0, 0o600, config.seal.file()).map_err(failed)?;
-            let connection = open_with_vfs(&draft.0, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+            let file = create_file(&draft.0, 0o600, config.seal.file()).map_err(failed)?;
+            // That owner could replace the draft by a link, which SQLite does not follow in a pinned path.
+            let directory = Directory::open(parent_directory(path)).map_err(failed)?;
+            let pinned = directory.join(draft.0.file_name().unwrap_or_default());
+            let connection = open_with_vfs(&pinned, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
             // No syncs or on-disk journal are needed: an incomplete temporary file is discarded, and a complete one is
             // synced at the end.
             connection
@@ -117,7 +122,8 @@ impl Connector {
             fill(&connection)?;
             connection.pragma_update(None, "journal_mode", "WAL").map_err(sql_error)?;
             connection.close().map_err(|(_, e)| sql_error(e))?;
-            fs::File::open(&draft.0).and_then(|file| file.sync_all()).map_err(failed)?;
+            file.sync_all().map_err(failed)?;
+            drop(file);
             // Remove any empty file at the destination, such as one created by `mktemp`, so that the new token file can
             // be linked there.
             if fs::metadata(path).is_ok_and(|file| file.len() == 0) {

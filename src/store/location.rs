@@ -1,6 +1,7 @@
 //! Checks that a token file's location is safe to use, and that the file has not been moved or replaced.
 
 use super::file_system::{is_mounted_separately, network_file_system_of};
+use super::reader::{WAL_INDEX_SUFFIX, WAL_SUFFIX, sidecar_path};
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use rustix::io::Errno;
 use std::fs;
@@ -8,6 +9,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use strongroom_base::directory::check_links;
 use strongroom_base::error::{Error, Result, with_reasons};
 use strongroom_base::lock::locked;
 use strongroom_base::real_path::real_path;
@@ -52,12 +54,34 @@ pub(crate) fn count_links(path: &Path) -> u64 {
 /// Returns `TokenNotRecognized`, with the reason and a remedy, if a token file could lose data at the configured path.
 /// The file need not exist yet.
 pub(crate) fn check_location_is_safe(slot: &SlotConfig) -> Result<()> {
-    match find_location_problem(&slot.path, slot.one_host_only) {
+    match find_link_problem(slot).or_else(|| find_location_problem(&slot.path, slot.one_host_only)) {
         Some(reason) => {
             Err(report_setup_error(Error::TokenNotRecognized, format!("{}: {reason}", slot.path.display())))
         }
         None => Ok(()),
     }
+}
+
+/// SQLite follows links, and as root it gives the side files to the token's owner.
+fn find_link_problem(slot: &SlotConfig) -> Option<String> {
+    if !rustix::process::geteuid().is_root() {
+        return None;
+    }
+    if let Err(error) = slot.seal.file().into_iter().chain([&*slot.path]).try_for_each(check_links) {
+        return Some(error.to_string());
+    }
+    let token = real_path(&slot.path).ok()?;
+    let owner = token.metadata().ok()?.uid();
+    let is_foreign =
+        |file: &PathBuf| file.symlink_metadata().is_ok_and(|file| file.nlink() > 1 && file.uid() != owner);
+    let foreign = [WAL_SUFFIX, WAL_INDEX_SUFFIX]
+        .map(|suffix| sidecar_path(&token, suffix))
+        .into_iter()
+        .find(is_foreign)?;
+    Some(format!(
+        "{} is a hard link to a file that the token's owner does not own, so root leaves it alone",
+        foreign.display()
+    ))
 }
 
 fn find_location_problem(path: &Path, one_host_only: bool) -> Option<String> {

@@ -9,7 +9,7 @@ use std::io::Read;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 use strongroom_base::descriptors::avoid_standard_streams;
-use strongroom_base::directory::require_regular;
+use strongroom_base::directory::{check_links, require_regular};
 use strongroom_base::error::Result;
 
 /// Creates a new file. If `owner_from` is set, the file gets that path's owner, so that files created by root stay
@@ -22,7 +22,7 @@ pub fn create_file(path: &Path, mode: u32, owner_from: Option<&Path>) -> std::io
         .open(path)
         .and_then(avoid_standard_streams)?;
     copy_owner(&file, owner_from);
-    grant_group_access(path);
+    grant_group_access(&file, path);
     Ok(file)
 }
 
@@ -43,6 +43,7 @@ pub fn read_side_file(path: &Path) -> std::io::Result<Vec<u8>> {
 
 /// Creates a directory and any missing parents, with mode 0700. With `owner_from`, they get that path's owner.
 pub fn create_directory(directory: &Path, owner_from: Option<&Path>) -> Result<()> {
+    check_links(directory).map_err(|e| io_error(directory, &e))?;
     if directory.as_os_str().is_empty() || directory.is_dir() {
         return Ok(());
     }
@@ -63,8 +64,8 @@ pub fn create_directory(directory: &Path, owner_from: Option<&Path>) -> Result<(
                 .map_err(|e| io_error(directory, &e))?;
         }
         copy_owner(&created, owner_from);
+        grant_group_access(&created, directory);
     }
-    grant_group_access(directory);
     Ok(())
 }
 
@@ -78,19 +79,24 @@ pub(super) fn copy_owner(created: &File, owner_from: Option<&Path>) {
 
 /// Copies a new file's owner permissions to its group if the directory is shared between Unix users, that is,
 /// group-writable and setgid. The setgid bit has already given the file that group.
-pub(super) fn grant_group_access(path: &Path) {
+pub(super) fn grant_group_access(created: &File, path: &Path) {
     const SETGID_GROUP_WRITABLE: u32 = 0o2020;
     let is_shared = fs::metadata(parent_directory(path))
         .is_ok_and(|directory| directory.mode() & SETGID_GROUP_WRITABLE == SETGID_GROUP_WRITABLE);
-    let Some(file) = fs::metadata(path).ok().filter(|_| is_shared) else { return };
+    let Some(file) = created.metadata().ok().filter(|_| is_shared) else { return };
     let mode = file.mode() & 0o7777;
     // Ignore a failure to change the permissions, which happens if another user owns the file.
-    let _ = fs::set_permissions(path, Permissions::from_mode(mode | (mode & 0o700) >> 3));
+    let _ = created.set_permissions(Permissions::from_mode(mode | (mode & 0o700) >> 3));
 }
 
 /// Sets a file's times to the present, if it exists. It is not opened, because closing it would release POSIX locks.
 pub(super) fn touch(path: &Path) {
     use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
     let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
-    let _ = utimensat(CWD, path, &Timestamps { last_access: now, last_modification: now }, AtFlags::empty());
+    let _ = utimensat(
+        CWD,
+        path,
+        &Timestamps { last_access: now, last_modification: now },
+        AtFlags::SYMLINK_NOFOLLOW,
+    );
 }

@@ -7,7 +7,7 @@
 //! tracked in one list, and a file in that list is never opened a second time.
 
 use super::connection::io_error;
-use super::new_file::create_file;
+use super::new_file::{create_file, open_side_file};
 use crate::location;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
@@ -74,10 +74,7 @@ impl ProcessLock {
         }
         // Ignore the error if the file already exists. It is opened below in either case.
         let _ = create_file(path, 0o600, Some(token));
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open(path)
+        let file = open_side_file(path, OpenOptions::new().read(true).write(true))
             .and_then(avoid_standard_streams)
             .map_err(|e| io_error(path, &e))?;
         match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -99,7 +96,7 @@ impl ProcessLock {
         if held.iter().any(|lock| lock.file_id == file_id) {
             return Some(std::process::id());
         }
-        let file = File::open(path).ok()?;
+        let file = open_side_file(path, OpenOptions::new().read(true)).ok()?;
         let found = fcntl_getlk(&file, &Flock::from(FlockType::WriteLock)).ok()??;
         Some(found.pid.map_or(0, |pid| Pid::as_raw(Some(pid)).unsigned_abs()))
     }

@@ -9,10 +9,12 @@
 use super::connection::io_error;
 use super::new_file::{copy_owner, create_directory, grant_group_access};
 use crate::Draft;
+use rustix::fs::OFlags;
 use std::fs;
 use std::io::Write;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+use strongroom_base::directory::{Location, locate, require_regular};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Secret, argon2id, derive};
 use strongroom_model::config::{
@@ -221,20 +223,20 @@ fn create_key_file(path: &Path, owner_from: Option<&Path>) -> Result<()> {
     let text = format_key_file(&Secret::random(32)?);
     // Create the file atomically. If another process is creating it too, the first one wins.
     let draft = Draft::beside(path);
-    match write_temp_file(&draft.0, &text, owner_from).and_then(|()| draft.link(path)) {
+    match write_temp_file(&draft.0, &text, owner_from).and_then(|_| draft.link(path)) {
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
         other => other.map_err(|e| io_error(path, &e)),
     }
 }
 
-fn write_temp_file(temp_path: &Path, text: &[u8], owner_from: Option<&Path>) -> std::io::Result<()> {
+fn write_temp_file(temp_path: &Path, text: &[u8], owner_from: Option<&Path>) -> std::io::Result<fs::File> {
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(temp_path)?;
     copy_owner(&file, owner_from);
     if owner_from.is_some() {
-        grant_group_access(temp_path);
+        grant_group_access(&file, temp_path);
     }
     file.write_all(text)?;
-    file.sync_all()
+    file.sync_all().map(|()| file)
 }
 
 /// New seal key material, staged in a temporary file next to the file that it will replace. The temporary file is
@@ -242,7 +244,8 @@ fn write_temp_file(temp_path: &Path, text: &[u8], owner_from: Option<&Path>) -> 
 pub(crate) struct StagedSealKey {
     pub material: Secret,
     draft: Draft,
-    target: PathBuf,
+    /// Declared after the draft, whose path leads through its descriptor.
+    target: Location,
 }
 
 impl StagedSealKey {
@@ -268,28 +271,28 @@ impl StagedSealKey {
             }
         };
         // Resolve symlinks, so that the key file itself is replaced rather than a link to it.
-        let target =
-            strongroom_base::real_path::real_path(path).map_err(|e| build_unreadable_key_error(path, &e))?;
-        let successor = StagedSealKey { material, draft: Draft::beside(&target), target };
-        successor.write_staged_file(&text).map_err(|e| io_error(&successor.target, &e))?;
+        let target = locate(path).map_err(|e| build_unreadable_key_error(path, &e))?;
+        let successor = StagedSealKey { material, draft: Draft::beside(&target.pinned_path()), target };
+        successor.write_staged_file(&text).map_err(|e| io_error(&successor.target.path(), &e))?;
         Ok(successor)
     }
 
-    /// Writes the temporary file, with the same owner, group and mode as the file that it replaces.
+    /// Writes the temporary file, with the same owner, group and mode as the file that it replaces. Root may be doing
+    /// this in another account's directory, so both files are held open.
     fn write_staged_file(&self, text: &[u8]) -> std::io::Result<()> {
-        let existing = fs::metadata(&self.target)?;
-        write_temp_file(&self.draft.0, text, None)?;
-        let made = fs::metadata(&self.draft.0)?;
+        let old = require_regular(self.target.open(OFlags::RDONLY | OFlags::NONBLOCK, 0)?)?;
+        let new = write_temp_file(&self.draft.0, text, None)?;
+        let (existing, made) = (old.metadata()?, new.metadata()?);
         if (made.uid(), made.gid()) != (existing.uid(), existing.gid()) {
-            chown(&self.draft.0, Some(existing.uid()), Some(existing.gid()))?;
+            fchown(&new, Some(existing.uid()), Some(existing.gid()))?;
         }
-        crate::copy_acl(&fs::File::open(&self.target)?, &fs::File::open(&self.draft.0)?)?;
-        fs::set_permissions(&self.draft.0, fs::Permissions::from_mode(existing.mode() & 0o777))?;
-        fs::File::open(&self.draft.0)?.sync_all()
+        crate::copy_acl(&old, &new)?;
+        new.set_permissions(fs::Permissions::from_mode(existing.mode() & 0o777))?;
+        new.sync_all()
     }
 
     /// Atomically and durably replaces the old file with the staged one.
     pub(crate) fn install(&self) -> Result<()> {
-        self.draft.replace(&self.target).map_err(|e| io_error(&self.target, &e))
+        self.draft.replace(&self.target.pinned_path()).map_err(|e| io_error(&self.target.path(), &e))
     }
 }

@@ -6,16 +6,16 @@
 
 use super::checkpoints::READER_TIMEOUT;
 use super::connection::{self, FORK_LOCK, disk_full_error};
-use super::new_file::create_file;
+use super::new_file::{create_file, open_side_file};
 use super::reader::sidecar_path;
 use super::side_files::give_token_access;
 use super::{Store, WriteTransaction, change};
-use rustix::fs::{FallocateFlags, OFlags, fallocate, statvfs};
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, Result};
 
@@ -57,11 +57,8 @@ impl DiskReserve {
     /// Opens the reserve file for resizing. Symlinks and hard links are rejected, so that root cannot be tricked into
     /// resizing another file when it works in a user's directory.
     fn open(&self) -> std::io::Result<File> {
-        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
-        let file =
-            OpenOptions::new().write(true).custom_flags(flags.bits().cast_signed()).open(&self.path)?;
-        let found = file.metadata()?;
-        if found.is_file() && found.nlink() == 1 { Ok(file) } else { Err(ErrorKind::InvalidInput.into()) }
+        let file = open_side_file(&self.path, OpenOptions::new().write(true))?;
+        if file.metadata()?.nlink() == 1 { Ok(file) } else { Err(ErrorKind::InvalidInput.into()) }
     }
 
     /// Grows the reserve file to at least `to` bytes. Returns `false` only if the disk is full. Other failures, such as

@@ -8,15 +8,13 @@
 //! them could stop replication anyway.
 
 use super::connection::io_error;
-use super::new_file::create_file;
+use super::new_file::{create_file, open_side_file, read_side_file};
 use super::process_lock::ProcessLock;
 use super::temp_file::temp_path_for;
 use crate::temp_file::Draft;
-use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::fs::OpenOptions;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::released_words::Cause;
@@ -143,9 +141,8 @@ pub(super) fn write_atomically(token: &Path, path: &Path, text: &[u8]) -> Result
 /// Replaces the status in an existing file, which needs no free space. A reader may find it half written, and then
 /// ignores it.
 fn overwrite_status(path: &Path, status: &ReplicationStatus) -> std::io::Result<()> {
-    let flags = OFlags::NOFOLLOW.bits().cast_signed();
-    let (mut file, text) =
-        (OpenOptions::new().write(true).custom_flags(flags).open(path)?, serde_json::to_vec(status)?);
+    let mut file = open_side_file(path, OpenOptions::new().write(true))?;
+    let text = serde_json::to_vec(status)?;
     file.write_all(&text)?;
     file.set_len(text.len() as u64)
 }
@@ -208,12 +205,12 @@ impl SyncLock {
 
     /// Returns the id of the pending resync request, if any. It stays pending until it is completed, or replaced by another.
     pub fn pending_resync_request(&self) -> Option<String> {
-        std::fs::read_to_string(resync_request_path(&self.token)).ok()
+        String::from_utf8(read_side_file(&resync_request_path(&self.token)).ok()?).ok()
     }
 
     /// Removes a completed resync request. A newer request is kept.
     pub fn complete_resync_request(&self, request: &str) {
-        let is_completed = |file: &Path| std::fs::read_to_string(file).is_ok_and(|name| name == request);
+        let is_completed = |file: &Path| read_side_file(file).is_ok_and(|name| name == request.as_bytes());
         let path = resync_request_path(&self.token);
         let removed = temp_path_for(&path);
         // Check again after the rename, because a request may have arrived just before it.
@@ -258,7 +255,7 @@ pub fn holder_pid(token: &Path) -> Option<u32> {
 /// published its status yet is reported as disconnected, with no error.
 pub fn read_status(token: &Path) -> Option<ReplicationStatus> {
     let pid = holder_pid(token)?;
-    let status = std::fs::read(status_path(token)).ok();
+    let status = read_side_file(&status_path(token)).ok();
     let status = status.and_then(|status| serde_json::from_slice(&status).ok());
     Some(status.unwrap_or(ReplicationStatus { pid, ..ReplicationStatus::default() }))
 }

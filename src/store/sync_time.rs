@@ -8,6 +8,7 @@
 //! last revoked, and a third when a sync was last requested. They are written separately, so they need no lock, and release
 //! 0.4.0 knows only the first.
 
+use super::new_file::{open_side_file, read_side_file};
 use super::sync_lock::{self, write_atomically};
 use rustix::fs::OFlags;
 use rustix::time::{ClockId, clock_gettime};
@@ -143,8 +144,7 @@ fn write_note(token: &Path, offset: usize, time: Duration) -> Result<()> {
 fn write_record(token: &Path, offset: usize, time: Duration) -> Result<()> {
     let (path, record) = (sync_time_path(token), encode(boot_id().unwrap_or_default(), time));
     // Overwrite the file in place, which needs no free space and causes no flush, unlike a rename.
-    let flags = OFlags::NOFOLLOW.bits().cast_signed();
-    let file = OpenOptions::new().write(true).custom_flags(flags).open(&path);
+    let file = open_side_file(&path, OpenOptions::new().write(true));
     file.and_then(|file| file.write_all_at(&record, offset as u64)).or_else(|error| {
         if offset == REQUEST_OFFSET {
             // Replacing the file could lose a concurrent revocation, and a request is not worth that.
@@ -160,14 +160,13 @@ fn write_record(token: &Path, offset: usize, time: Duration) -> Result<()> {
 }
 
 fn read_record(token: &Path, offset: usize) -> Option<([u8; 16], Duration)> {
-    let read = || std::fs::read(sync_time_path(token)).ok().filter(|file| file.len() > offset);
+    let read = || read_side_file(&sync_time_path(token)).ok().filter(|file| file.len() > offset);
     std::iter::from_fn(read).take(MAX_READ_ATTEMPTS).find_map(|file| decode(&file[offset..]))
 }
 
 /// Takes from others the right to write the file, which release 0.4.0 created with the umask's permissions.
 pub(super) fn protect_sync_time_file(token: &Path) {
-    let flags = OFlags::NOFOLLOW.bits().cast_signed();
-    let Ok(file) = OpenOptions::new().read(true).custom_flags(flags).open(sync_time_path(token)) else {
+    let Ok(file) = open_side_file(&sync_time_path(token), OpenOptions::new().read(true)) else {
         return;
     };
     if let Some(mode) = file.metadata().ok().map(|metadata| metadata.mode()).filter(|mode| mode & 0o002 != 0)

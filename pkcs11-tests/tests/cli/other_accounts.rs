@@ -47,3 +47,44 @@ fn as_root_sharing_gives_the_group_no_other_file() {
     }
     assert_contains(&run_as_root(&format!("{prepare}; plant closed shared/backups; {share}")), REASON);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn as_root_no_file_is_written_through_a_link_of_another_account() {
+    let backup = "refused backup create --passphrase-file strongroom.toml";
+    for script in [
+        "plant closed/file out; refused crypto sign web strongroom.toml --out out",
+        "plant closed out; refused key export web --out out/new",
+        &format!("plant closed backups; {backup}"),
+        &format!("plant closed out; {backup} --out out/new"),
+        "plant closed/file token.db; refused status",
+        "plant closed/file token.db; refused serve --print-unit service",
+        "plant closed/file token.seal; refused seal rotate",
+        "plant closed/file strongroom-backup.service
+         refused backup schedule --systemd . --recipient $(strongroom backup recovery-key generate --out k | head -1)",
+    ] {
+        assert_contains(&run_as_root(script), REASON);
+    }
+    assert_contains(&run_as_root("ln closed/file token.db-wal; refused status"), "hard link");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn as_root_links_within_the_directories_of_their_maker_still_work() {
+    run_as_root(
+        "install -d -o 7001 disk; mv token.db token.seal disk
+         plant disk backups; plant disk/token.db token.db; plant disk/token.seal token.seal
+         strongroom backup create --passphrase-file strongroom.toml; strongroom seal rotate
+         test $(stat --format %u disk/token.seal) = 7001; ls disk/*.strongroom-backup",
+    );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn as_root_the_log_is_not_written_through_a_link_of_another_account() {
+    let module = pkcs11_tests::module_path();
+    run_as_root(&format!(
+        r#"sed -i '1i log = "log"' strongroom.toml; plant closed/file log
+        STRONGROOM_CONFIG=strongroom.toml pkcs11-tool --module {module:?} --login --pin wrong -O 2>&1 || true; untouched"#
+    ));
+}

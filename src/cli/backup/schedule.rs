@@ -10,6 +10,7 @@ use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
+use strongroom_base::directory::check_links;
 use strongroom_base::error::Error;
 use strongroom_daemon::systemd::{
     HARDENING_LINES, format_exec_start, format_seal_credential_lines, format_token_directories,
@@ -216,7 +217,7 @@ fn write_units(
 ) -> Result<(), Failure> {
     for (name, text) in units {
         let path = folder.join(name);
-        fs::write(&path, text).map_err(|e| {
+        check_links(&path).and_then(|()| fs::write(&path, text)).map_err(|e| {
             failure!(
                 "{}: {e}; the schedule was saved, but its systemd timer was not written.",
                 path.display()

@@ -119,6 +119,8 @@ pub fn assign_origins(backups: &mut [ListedBackup], origins: Vec<BackupOrigin>) 
 
 /// Returns the paths with the backup extension in a directory, which need not exist.
 pub fn list_backup_files(directory: &Path) -> Result<Vec<PathBuf>> {
+    #[cfg(unix)]
+    strongroom_base::directory::check_links(directory).map_err(|e| file_error(directory, &e))?;
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -127,7 +129,9 @@ pub fn list_backup_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in entries {
         let path = entry.map_err(|e| file_error(directory, &e))?.path();
-        if path.extension().is_some_and(|extension| extension == BACKUP_EXTENSION) {
+        // Opening a pipe would wait for ever.
+        let is_special = path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir());
+        if path.extension().is_some_and(|extension| extension == BACKUP_EXTENSION) && !is_special {
             paths.push(path);
         }
     }

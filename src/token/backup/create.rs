@@ -22,6 +22,7 @@ use std::io::{ErrorKind, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use strongroom_base::directory::check_links;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
 use strongroom_base::path::{file_error, parent_directory};
@@ -90,6 +91,7 @@ const STALE_TEMP_FILE_AGE: Duration = Duration::from_secs(600);
 fn create_draft(path: &Path) -> Result<(Draft, fs::File)> {
     let temp_file =
         path.with_file_name(format!("{}.draft", path.file_name().unwrap_or_default().to_string_lossy()));
+    check_links(path).map_err(|e| file_error(path, &e))?;
     remove_stale_temp_files(path, &temp_file);
     // If root creates the backup in the service's directory, the file is made readable by the service. In any other
     // directory the file belongs to root.
