@@ -8,13 +8,17 @@
 //! checkpoints by the file's modification time.
 
 use super::connection::{self, CheckpointFailure};
+use super::location::count_links;
 use super::reader::{TIMESTAMP_GRANULARITY, is_wal_empty};
 use super::vfs::{self, FileSignal};
 use rusqlite::Connection;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, utimensat};
 use std::path::Path;
 use std::time::Duration;
+use strongroom_base::error::{self, Error};
+use strongroom_base::real_path::real_path;
 use strongroom_base::time::since_epoch;
+use strongroom_model::config::SlotConfig;
 
 /// Empties the WAL, and tells the readers under other names. After a failure they stay out, because the file may lack a
 /// withdrawal, until a later attempt succeeds or this process closes the file.
@@ -37,6 +41,20 @@ pub(crate) fn empty_wal(
 pub(crate) fn is_kept_complete_by_others(connection: &Connection) -> bool {
     vfs::is_signalled(connection, FileSignal::CheckpointsEachCommit)
         && !vfs::is_signalled(connection, FileSignal::Incomplete)
+}
+
+/// Fails if the seal's file was linked along with the token file. A new key would replace only this name of it, and the
+/// other directories would be left with a key that no longer opens their token.
+pub fn check_seal_is_replaceable(slot: &SlotConfig) -> error::Result<()> {
+    let has_links = |path: &Path| real_path(path).is_ok_and(|path| count_links(&path) > 1);
+    match slot.seal.file().filter(|seal| has_links(seal) && has_links(&slot.path)) {
+        None => Ok(()),
+        Some(seal) => Err(Error::ActionProhibited.because(format!(
+            "the token file and {} have other hard links, where a new key would be missing; remove those, or \
+             replace this directory by a real copy",
+            seal.display()
+        ))),
+    }
 }
 
 /// The kernel gives two writes within one tick the same time. Only the file's owner may set a more precise one.

@@ -1,6 +1,6 @@
 //! Tests a token file that has a second hard link, and so a second WAL.
 
-use super::TokenFixture;
+use super::{TokenFixture, run_and_capture};
 use cryptoki_sys::CKR_TOKEN_WRITE_PROTECTED;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::service::Service;
@@ -88,4 +88,20 @@ fn service_checkpoints_each_write_and_is_never_read_only() {
     let mut client = fixture.start_program(&service.client);
     fixture.create_object(&mut client);
     assert_eq!(fixture.wal_length(), 0);
+}
+
+#[test]
+fn seal_key_is_not_rotated_away_from_a_linked_copy() {
+    let fixture = TokenFixture::new();
+    add_link(&fixture);
+    std::fs::hard_link(fixture.path("token.seal"), fixture.path("copies/token.seal")).expect("link");
+    let rotate = || {
+        let mut command = fixture.build_cli_command(&fixture.config, &["seal", "rotate"]);
+        run_and_capture(command.officer_password(pkcs11_tests::SO_PIN))
+    };
+    let (succeeded, words) = rotate();
+    assert!(!succeeded && words.contains("other hard links"), "{words}");
+    fixture.assert_token_intact();
+    std::fs::remove_dir_all(fixture.path("copies")).expect("remove the copy");
+    assert!(rotate().0);
 }
