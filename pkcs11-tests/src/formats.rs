@@ -27,6 +27,11 @@ pub fn earlier_release(commit: &str) -> PathBuf {
     Path::new(&directory.expect("TEST_EARLIER_RELEASES must be what ci/earlier-releases prints")).join(commit)
 }
 
+/// Like [`earlier_release`], for the release before this one.
+pub fn previous_release() -> PathBuf {
+    earlier_release("cd7c3b5b")
+}
+
 /// Returns the same command line, environment and directory for another program.
 pub fn with_program(program: &Path, command: &Command) -> Command {
     let mut older = Command::new(program);

@@ -69,6 +69,8 @@ pub struct TestCluster {
     pub proxies: Vec<FaultProxies>,
     /// Environment variables for the agent and the commands of each host.
     pub environments: [Vec<(String, String)>; 3],
+    /// The program that runs each host's agent, if it is not the current build.
+    pub agent_programs: [Option<PathBuf>; 3],
     /// The join requests of hosts B and C, as they were stored in etcd. Each is a pair of the fingerprint and the
     /// request's bytes.
     pub requests: Vec<(String, Vec<u8>)>,
@@ -127,7 +129,7 @@ impl TestCluster {
         std::fs::write(&config, format_cluster_config(&proxies)).expect("configuration");
         let programs = Pkcs11Client::load();
         let (agents, sessions) = (vec![None, None, None], Mutex::new([0; 3]));
-        let (environments, requests) = Default::default();
+        let (environments, agent_programs, requests) = Default::default();
         let mut hosts = TestCluster {
             etcd,
             programs,
@@ -135,6 +137,7 @@ impl TestCluster {
             config,
             proxies,
             environments,
+            agent_programs,
             requests,
             agents,
             sessions,
@@ -233,7 +236,11 @@ impl TestCluster {
             .expect("log");
         // Remove the status file that a killed agent left behind.
         let _ = std::fs::remove_file(self.file(host).with_extension("sync"));
-        let agent = self.command(host, &["agent"]).stderr(log).spawn().expect("agent");
+        let mut command = self.command(host, &["agent"]);
+        if let Some(program) = &self.agent_programs[host] {
+            command = pkcs11_tests::formats::with_program(program, &command);
+        }
+        let agent = command.stderr(log).spawn().expect("agent");
         self.agents[host] = Some(agent);
     }
 

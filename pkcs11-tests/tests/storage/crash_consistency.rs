@@ -6,10 +6,11 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
+use pkcs11_tests::formats::previous_release;
 use pkcs11_tests::keys::{P256, bytes, no, number, template, yes};
 use pkcs11_tests::role;
 use pkcs11_tests::steps::{self, arm, disarm};
-use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, cheap_config, check};
+use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, module_path};
 use std::fmt::Write;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -207,13 +208,17 @@ fn describe_objects(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> 
 struct CrashFixture {
     directory: tempfile::TempDir,
     preloaded: PathBuf,
+    /// The module that meets the fault.
+    worker: PathBuf,
+    /// The module that reads the token afterwards. If it is another build, it also writes the token beforehand.
+    reader: PathBuf,
 }
 
 impl CrashFixture {
-    fn new() -> CrashFixture {
+    fn new(worker: PathBuf, reader: PathBuf) -> CrashFixture {
         let directory = tempfile::tempdir().expect("temporary directory");
         let preloaded = steps::build_fault_injection_library(directory.path());
-        let fixture = CrashFixture { directory, preloaded };
+        let fixture = CrashFixture { directory, preloaded, worker, reader };
         fixture.create_initial_states();
         fixture
     }
@@ -259,12 +264,16 @@ impl CrashFixture {
     fn fresh_copy(&self, base: InitialState) -> tempfile::TempDir {
         let copy = tempfile::tempdir().expect("temporary directory");
         copy_directory(&self.base(base), copy.path());
+        if self.reader != self.worker {
+            // It logs in, and exits without C_Finalize.
+            self.child_command("role_tell", &self.reader, copy.path()).expect_success();
+        }
         copy
     }
 
-    fn child_command(&self, child_command: &str, directory: &Path) -> Command {
+    fn child_command(&self, child_command: &str, module: &Path, directory: &Path) -> Command {
         let mut command = role::command(child_command);
-        command.env("STRONGROOM_CONFIG", directory.join("config.toml"));
+        command.env("STRONGROOM_CONFIG", directory.join("config.toml")).env("STRONGROOM_MODULE", module);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
@@ -272,7 +281,7 @@ impl CrashFixture {
     /// Runs the operation in a child process, injecting the fault `mode` at I/O call number `step`. Returns its return
     /// codes, its I/O call count, and whether it was killed.
     fn work(&self, work: &Operation, directory: &Path, mode: &str, step: usize) -> ChildOutcome {
-        let mut command = self.child_command("role_work", directory);
+        let mut command = self.child_command("role_work", &self.worker, directory);
         command.env("LD_PRELOAD", &self.preloaded).env("STEPS_FOLDER", directory);
         command.env(
             "STEPS_LOG",
@@ -305,7 +314,7 @@ impl CrashFixture {
     /// failed before the PIN is checked, so a killed login may raise the failure count. The count is therefore omitted,
     /// unless the operation under test is a login with a wrong PIN.
     fn read_state(&self, operation: &Operation, directory: &Path, what: &str) -> String {
-        let output = self.child_command("role_tell", directory).output().expect("run");
+        let output = self.child_command("role_tell", &self.reader, directory).output().expect("run");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{what}: {stderr} {}", String::from_utf8_lossy(&output.stdout));
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -425,13 +434,24 @@ fn inject_faults(fixture: &CrashFixture, operation: &Operation, outcomes: &[Atom
 
 #[test]
 fn writes_are_atomic_under_a_fault_at_any_step() {
-    let fixture = CrashFixture::new();
+    inject_faults_into_each_operation(&CrashFixture::new(module_path(), module_path()));
+}
+
+#[test]
+#[ignore = "needs TEST_EARLIER_RELEASES"]
+fn writes_are_atomic_in_turns_with_an_older_build() {
+    let older = previous_release().join("libstrongroom.so");
+    inject_faults_into_each_operation(&CrashFixture::new(module_path(), older.clone()));
+    inject_faults_into_each_operation(&CrashFixture::new(older, module_path()));
+}
+
+fn inject_faults_into_each_operation(fixture: &CrashFixture) {
     let (next, outcomes) = (AtomicUsize::new(0), [const { AtomicUsize::new(0) }; 2]);
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
                 while let Some(work) = OPERATIONS.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    inject_faults(&fixture, work, &outcomes);
+                    inject_faults(fixture, work, &outcomes);
                 }
             });
         }
