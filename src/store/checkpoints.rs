@@ -2,7 +2,7 @@
 //!
 //! SQLite does that when the last connection closes, but most programs exit without C_Finalize. File tools then copy
 //! the token file without its WAL, or pair it with another. So a program empties the WAL after its occasional writes,
-//! which costs three syncs. It keeps the WAL during a long run of writes, and a service always keeps it.
+//! which costs three syncs. It keeps the WAL during a long run of writes, and a service after its first write.
 //!
 //! The WAL is also emptied after each deletion, because it still holds the deleted data, and after every commit
 //! while the token file has several hard links (`hard_links.rs`).
@@ -20,7 +20,7 @@ use strongroom_base::lock::locked;
 /// How long a write waits for active readers to finish, so that the WAL can be emptied.
 pub(super) const READER_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The same, while the token file has several hard links. Programs under other names miss what stays in the WAL.
+/// The same, while the token file has several hard links. Programs under other names cannot read while the WAL is filled.
 const LINKED_FILE_READER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A write that follows a pause of this length begins a new run of writes.
@@ -79,32 +79,25 @@ pub(super) struct CommitContents {
 }
 
 impl Store {
-    /// Notes that no killed process has left anything in the WAL, if that is so. Call it before the first write.
-    pub(super) fn notice_empty_wal(&self) {
-        let mut state = locked(&self.checkpoints);
-        if state.backlog == Backlog::Commits && self.connector.is_wal_empty() {
-            state.backlog = Backlog::None;
-        }
-    }
-
     /// Empties the WAL if this commit calls for that, or an earlier attempt has failed.
     pub(super) fn checkpoint_after_commit(&self, connection: &mut Connection, commit: CommitContents) {
         let is_linked = self.connector.has_several_links();
         let mut state = locked(&self.checkpoints);
-        let is_due = is_linked
-            || commit.is_durable
-                && !KEEPS_WAL.load(Ordering::Relaxed)
-                && (state.count_write(Instant::now()) || self.connector.is_drop_in());
+        let counts = commit.is_durable && !KEEPS_WAL.load(Ordering::Relaxed);
+        let is_occasional = counts && state.count_write(Instant::now());
+        let is_due = is_linked || is_occasional || (counts && self.connector.is_drop_in());
         if commit.has_deletion {
             state.backlog = Backlog::DeletedData;
         } else if is_due {
             state.backlog = state.backlog.max(Backlog::Commits);
         }
-        let wait = match is_due && !state.was_blocked {
-            true if is_linked => LINKED_FILE_READER_TIMEOUT,
-            true => READER_TIMEOUT,
-            false if commit.has_deletion => READER_TIMEOUT,
-            false => Duration::ZERO,
+        let may_wait = is_due && !state.was_blocked;
+        let wait = if may_wait && is_linked {
+            LINKED_FILE_READER_TIMEOUT
+        } else if may_wait || commit.has_deletion {
+            READER_TIMEOUT
+        } else {
+            Duration::ZERO
         };
         drop(state);
         let emptied = self.clear_backlog(connection, wait);

@@ -316,6 +316,10 @@ fn read_only_token_is_usable_but_write_protected() {
     fixture.module.login(session, CKU_USER, PIN).expect("login");
     let one = fixture.module.find(session, &[bytes(CKA_LABEL, b"note 3")]).expect("find")[0];
     fixture.module.destroy(session, one).expect("destroy");
+    // Only a long run of writes stays in the WAL.
+    for other in 100..110 {
+        fixture.module.create(session, &data_object_template(other)).expect("note");
+    }
     fixture.module.create(session, &data_object_template(3)).expect("note");
     let copies = ["token.db", "token.db-wal", "token.seal", "config.toml"];
     let taken: Vec<_> =
