@@ -12,7 +12,7 @@ use super::new_file::{create_directory, create_file};
 use super::reader::{self, ReadConnection, TokenFilesSnapshot, write_access_error};
 use super::reserve::DiskReserve;
 use super::temp_file::check_no_leftover_wal;
-use super::vfs::{FileSignal, WalConflict};
+use super::vfs::WalConflict;
 use super::{checkpoints, format, hard_links, side_files, vfs};
 use crate::Draft;
 use rusqlite::config::DbConfig;
@@ -223,6 +223,7 @@ impl Connector {
 
     /// Checks the side files before a connection is opened, because SQLite would apply any WAL.
     fn prepare_side_files(&self) -> std::result::Result<WalState, OpenError> {
+        self.apply_wal_of_other_name()?;
         if self.is_wal_empty() && side_files::list_unusable(&self.resolved_path).is_empty() {
             return Ok(WalState::Current);
         }
@@ -230,6 +231,26 @@ impl Connector {
         let state = leftover_wal::check(&file, &self.config)?;
         side_files::replace_unusable(&file);
         Ok(state)
+    }
+
+    /// Completes the token file, if a process has left a filled WAL beside another hard link of it.
+    fn apply_wal_of_other_name(&self) -> std::result::Result<(), OpenError> {
+        let deadline = Instant::now() + OTHER_NAME_TIMEOUT;
+        while let Some(other) = hard_links::find_name_with_filled_wal(&self.resolved_path) {
+            if Instant::now() > deadline {
+                return Err(hard_links::build_filled_wal_error(&self.resolved_path, &other).into());
+            }
+            // This fails if processes are still using that WAL.
+            self.inspect()?.map(|file| file.is_wal_in_use()).transpose()?;
+            let config = SlotConfig { path: other, ..self.config.clone() };
+            location::check_location_is_safe(&config)?;
+            // Another process may be doing the same.
+            if !InspectedFile::open(&config.path).is_some_and(|file| leftover_wal::try_apply(&file, &config))
+            {
+                std::thread::sleep(RETRY_INTERVAL);
+            }
+        }
+        Ok(())
     }
 
     fn connect_for_writing(&self) -> Result<Connection> {
@@ -271,23 +292,24 @@ impl Connector {
     }
 
     fn may_read_despite(&self, conflict: WalConflict) -> bool {
-        // A process does not see its own signals.
+        // A process does not see its own locks.
         matches!(conflict, WalConflict::OtherName(process) if process.unsigned_abs() != std::process::id())
             && self.has_several_links()
             && !IS_SERVICE.load(Ordering::Relaxed)
     }
 
-    /// Opens the token file alone, if those who use it under another name keep it complete.
+    /// Opens the token file alone, if it is complete although others use it under another name.
     fn try_open_reader_beside_other_name(&self) -> Result<Option<ReadConnection>> {
         let files = TokenFilesSnapshot::of(&self.resolved_path);
         let connection = self.connect(|| open_without_locks(&self.resolved_path, false))?;
         let reader = ReadConnection::under_other_name(&self.resolved_path, connection, files);
-        if files.has_wal_content() || !reader.is_up_to_date() {
+        if files.has_wal_content() || !files.is_next_change_detectable() || !reader.is_up_to_date() {
             return Ok(None);
         }
-        log::info!("{} is read-only while it is open under another name", self.config.path.display());
         self.is_reader_read_only.store(true, Ordering::Relaxed);
-        self.write_denied.store(true, Ordering::Relaxed);
+        if !self.write_denied.swap(true, Ordering::Relaxed) {
+            log::warn!("{} is read-only while it is open under another name", self.config.path.display());
+        }
         Ok(Some(reader))
     }
 
@@ -343,15 +365,12 @@ impl Connector {
         {
             return Err(conflict.into());
         }
-        // This process may never write. The next one should not have to check the WAL again, nor miss it under another
-        // name.
-        if probe.is_ok()
-            && is_first
-            && (wal == WalState::LeftOver || self.has_several_links())
-            && self.empty_wal(&mut connection, checkpoints::READER_TIMEOUT).is_err()
-        {
-            // Only a writer would try again, and withdraw this signal.
-            vfs::set_signal(&connection, FileSignal::Incomplete, false);
+        if probe.is_ok() && is_first {
+            hard_links::record_name(&self.resolved_path, &connection)?;
+            // This process may never write, and the next one should not have to check the WAL again.
+            if wal == WalState::LeftOver {
+                let _ = self.empty_wal(&mut connection, checkpoints::READER_TIMEOUT);
+            }
         }
         let refused = probe.is_err_and(|error| is_wal_unavailable(&error));
         let write_denied = connection.is_readonly("main").unwrap_or(true);
@@ -449,6 +468,7 @@ impl Connector {
         self.prepare_side_files().map_err(OpenError::into_error)?;
         let connection = self.connect_for_writing()?;
         first_read(&connection).map_err(sql_error)?;
+        hard_links::record_name(&self.resolved_path, &connection)?;
         connection
             .execute_batch(&format!(
                 "PRAGMA cache_size = -4000; PRAGMA cache_spill = OFF; PRAGMA synchronous = FULL; \

@@ -1,69 +1,108 @@
 //! Lets programs use a token file that has several hard links, as `cp -al` and build systems make them.
 //!
-//! Each name has a WAL of its own, unless that was linked too. So while there are several links, every commit is
-//! checkpointed before it is acknowledged, and the next name finds the token file complete.
+//! Each name has a WAL of its own, unless that was linked too, and only one WAL can be in use at a time. So while there
+//! are several links, writers empty the WAL after every commit, and record their name in an extended attribute of the
+//! file. Under any other name, the file counts as complete only while the recorded name's WAL is empty:
 //!
-//! Only one WAL can be in use at a time. A program that finds the file open with another reads the file alone, without
-//! locks, and cannot write. It relies on the [`FileSignal`]s of those who have the file open, and notices their
-//! checkpoints by the file's modification time.
+//! * If a killed process has left that WAL filled, it is applied first.
+//! * If processes are using it, a program reads the file alone, without locks, and cannot write. It notices their
+//!   checkpoints by the file's modification time.
 
 use super::connection::{self, CheckpointFailure};
-use super::location::count_links;
-use super::reader::{TIMESTAMP_GRANULARITY, is_wal_empty};
-use super::vfs::{self, FileSignal};
+use super::location::{count_links, file_id, report_setup_error};
+use super::reader::{WAL_SUFFIX, is_wal_empty, sidecar_path};
+use super::vfs;
 use rusqlite::Connection;
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, utimensat};
-use std::path::Path;
+use rustix::fs::{
+    AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, XattrFlags, fsetxattr, fsync, lgetxattr, utimensat,
+};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
-use strongroom_base::error::{self, Error};
+use strongroom_base::error::{Error, Result};
 use strongroom_base::real_path::real_path;
 use strongroom_base::time::since_epoch;
-use strongroom_model::config::SlotConfig;
 
-/// Empties the WAL, and tells the readers under other names. After a failure they stay out, because the file may lack a
-/// withdrawal, until a later attempt succeeds or this process closes the file.
+/// The path, without symbolic links, under which the file was last opened for writing while it had several links.
+const NAME_ATTRIBUTE: &str = "user.strongroom.name";
+
+/// Returns the recorded name, unless it no longer leads to this file, as in a copy that has kept the attribute.
+fn read_recorded_name(token: &Path) -> Option<PathBuf> {
+    let mut value = [0; libc::PATH_MAX as usize];
+    let length = lgetxattr(token, NAME_ATTRIBUTE, &mut value[..]).ok()?;
+    let name = Path::new(OsStr::from_bytes(&value[..length]));
+    (is_same_file(name, token) && real_path(name).is_ok_and(|real| real == name)).then(|| name.to_owned())
+}
+
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    one == other || file_id(one).is_ok_and(|one| file_id(other).is_ok_and(|other| one == other))
+}
+
+fn has_same_wal(one: &Path, other: &Path) -> bool {
+    is_same_file(&sidecar_path(one, WAL_SUFFIX), &sidecar_path(other, WAL_SUFFIX))
+}
+
+/// Returns another name of the file whose WAL may hold commits that the file lacks.
+pub(crate) fn find_name_with_filled_wal(token: &Path) -> Option<PathBuf> {
+    if count_links(token) < 2 {
+        return None;
+    }
+    read_recorded_name(token).filter(|name| !is_wal_empty(name) && !has_same_wal(name, token))
+}
+
+/// Returns whether the processes that have the file open use the WAL of the recorded name.
+pub(crate) fn is_used_under_recorded_name(token: &Path, connection: &Connection) -> bool {
+    read_recorded_name(token).is_some_and(|name| vfs::do_others_use_wal_at(connection, &name))
+}
+
+/// Records this name before anything is written under it. `connection` must have opened the WAL, which keeps other names
+/// out. Nothing is recorded on a file system without extended attributes.
+pub(crate) fn record_name(token: &Path, connection: &Connection) -> Result<()> {
+    if let Some(other) = find_name_with_filled_wal(token) {
+        return Err(build_filled_wal_error(token, &other));
+    }
+    if count_links(token) > 1
+        && !read_recorded_name(token).is_some_and(|name| has_same_wal(&name, token))
+        && let Some(file) = vfs::token_descriptor(connection)
+    {
+        let name = token.as_os_str().as_bytes();
+        let _ = fsetxattr(file, NAME_ATTRIBUTE, name, XattrFlags::empty()).and_then(|()| fsync(file));
+    }
+    Ok(())
+}
+
+pub(crate) fn build_filled_wal_error(token: &Path, other: &Path) -> Error {
+    let reason = format!(
+        "{} is a hard link to {other}, and may lack changes that are in {other}{WAL_SUFFIX}: open the token under that \
+         name first, and do not delete that file",
+        token.display(),
+        other = other.display()
+    );
+    report_setup_error(Error::TokenNotRecognized, reason)
+}
+
+/// Empties the WAL of a file with several links.
 pub(crate) fn empty_wal(
     token: &Path,
     connection: &mut Connection,
     wait: Duration,
-) -> Result<(), CheckpointFailure> {
+) -> std::result::Result<(), CheckpointFailure> {
+    // The file may have got its second link since it was opened.
+    let _ = record_name(token, connection);
     if !is_wal_empty(token) {
-        vfs::set_signal(connection, FileSignal::Incomplete, true);
         connection::try_truncate_wal(connection, wait)?;
         make_next_change_detectable(token);
     }
-    vfs::set_signal(connection, FileSignal::Incomplete, false);
-    vfs::set_signal(connection, FileSignal::CheckpointsEachCommit, true);
     Ok(())
 }
 
-/// Returns whether other processes have the file open, and say that it is complete without their WAL.
-pub(crate) fn is_kept_complete_by_others(connection: &Connection) -> bool {
-    vfs::is_signalled(connection, FileSignal::CheckpointsEachCommit)
-        && !vfs::is_signalled(connection, FileSignal::Incomplete)
-}
-
-/// Fails if the seal's file was linked along with the token file. A new key would replace only this name of it, and the
-/// other directories would be left with a key that no longer opens their token.
-pub fn check_seal_is_replaceable(slot: &SlotConfig) -> error::Result<()> {
-    let has_links = |path: &Path| real_path(path).is_ok_and(|path| count_links(&path) > 1);
-    match slot.seal.file().filter(|seal| has_links(seal) && has_links(&slot.path)) {
-        None => Ok(()),
-        Some(seal) => Err(Error::ActionProhibited.because(format!(
-            "the token file and {} have other hard links, where a new key would be missing; remove those, or \
-             replace this directory by a real copy",
-            seal.display()
-        ))),
-    }
-}
-
-/// The kernel gives two writes within one tick the same time. Only the file's owner may set a more precise one.
+/// The kernel gives two writes within one tick the same time, so readers would wait for the next tick. Only the file's
+/// owner may set a more precise time.
 fn make_next_change_detectable(token: &Path) {
     let times = Timestamps {
         last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
         last_modification: since_epoch().try_into().unwrap_or_default(),
     };
-    if utimensat(CWD, token, &times, AtFlags::SYMLINK_NOFOLLOW).is_err() {
-        std::thread::sleep(TIMESTAMP_GRANULARITY);
-    }
+    let _ = utimensat(CWD, token, &times, AtFlags::SYMLINK_NOFOLLOW);
 }

@@ -68,6 +68,13 @@ pub(crate) fn check(
     Err(Error::FunctionFailed.because(reason).into())
 }
 
+/// Writes a left-over WAL to the token file, unless it is foreign, or another process has the file open.
+pub(crate) fn try_apply(file: &InspectedFile<'_>, config: &SlotConfig) -> bool {
+    without_error_logging(|| {
+        judge(file.path, config) == Ok(Verdict::MayBeApplied) && file.try_lock() && apply(file.path).is_ok()
+    })
+}
+
 /// Returns whether the WAL certainly continues the token file. This needs no key. No connection of this process may have
 /// the file open.
 pub(crate) fn is_known_to_continue(token: &Path) -> bool {
@@ -246,8 +253,14 @@ pub(crate) fn resolve(
 }
 
 fn choose_unused_name(path: &Path) -> PathBuf {
-    let names = (1..).map(|number| sidecar_path(path, &format!(".set-aside-{number}")));
-    names.into_iter().find(|name| name.symlink_metadata().is_err()).unwrap_or_default()
+    let mut number = 1;
+    loop {
+        let name = sidecar_path(path, &format!(".set-aside-{number}"));
+        if name.symlink_metadata().is_err() {
+            return name;
+        }
+        number += 1;
+    }
 }
 
 fn apply(token: &Path) -> Result<()> {

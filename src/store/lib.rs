@@ -84,7 +84,6 @@ pub use events::ReplicationWait;
 pub use export::{ExportVerifier, ExportedRow, RecordRow, TokenIdentity};
 pub use format::FORMAT_MARKER_ID;
 use group_commit::WriteConnection;
-pub use hard_links::check_seal_is_replaceable;
 pub use key_ring::{KeyRing, ReencryptCursor};
 pub use key_slot::{KeySlotKey, UnlockedKeySlot};
 pub use leftover_wal::WalRemedy;

@@ -27,7 +27,7 @@ pub use descriptors::{assume_descriptors_stay_open, with_one_descriptor_check};
 pub(crate) use descriptors::{
     holds_locks, revoke_all as revoke_descriptors, revoke_all_if_any_closed as check_descriptors,
 };
-pub(crate) use marker_locks::{FileSignal, is_used_by_others, try_lock_exclusively};
+pub(crate) use marker_locks::{is_used_by_others, try_lock_exclusively};
 pub(crate) use shared_wal::{
     WalConflict, find_unlinked_wal, is_only_user_of_unlinked_wal, is_open_in_this_process,
     is_wal_used_by_others,
@@ -38,6 +38,7 @@ pub(crate) use wal_index::{WalIndexHeader, is_wal_checkpointed};
 use rusqlite::ffi;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::ops::Range;
+use std::os::fd::{BorrowedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::OnceLock;
@@ -105,21 +106,21 @@ fn database_file(connection: &rusqlite::Connection) -> Option<*mut ffi::sqlite3_
 }
 
 /// Returns the descriptor of a connection's database file, unless the application has closed it.
-fn valid_descriptor(connection: &rusqlite::Connection) -> Option<std::os::fd::RawFd> {
+fn valid_descriptor(connection: &rusqlite::Connection) -> Option<RawFd> {
     // SAFETY: the "unix" VFS has opened the file.
     let descriptor = unsafe { wal_hooks::raw_descriptor_of(database_file(connection)?) };
     descriptors::are_token_descriptors_valid(descriptor).then_some(descriptor)
 }
 
-/// Gives or withdraws a signal. It ends by itself when the process closes its last connection to the file.
-pub(crate) fn set_signal(connection: &rusqlite::Connection, signal: FileSignal, is_on: bool) {
-    if let Some(file) = valid_descriptor(connection) {
-        marker_locks::set_signal(file, signal, is_on);
-    }
+/// Like [`valid_descriptor`]. Opening the file again instead would release this process's locks when that is closed.
+pub(crate) fn token_descriptor(connection: &rusqlite::Connection) -> Option<BorrowedFd<'_>> {
+    // SAFETY: SQLite keeps the descriptor open for as long as the connection.
+    valid_descriptor(connection).map(|file| unsafe { BorrowedFd::borrow_raw(file) })
 }
 
-pub(crate) fn is_signalled(connection: &rusqlite::Connection, signal: FileSignal) -> bool {
-    valid_descriptor(connection).is_some_and(|file| marker_locks::is_signalled(file, signal))
+/// Returns whether other processes have the connection's file open with the WAL that is now beside the name `token`.
+pub(crate) fn do_others_use_wal_at(connection: &rusqlite::Connection, token: &Path) -> bool {
+    valid_descriptor(connection).is_some_and(|file| shared_wal::do_others_use_wal_at(file, token))
 }
 
 pub(crate) fn has_other_users(connection: &rusqlite::Connection) -> bool {

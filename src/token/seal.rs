@@ -146,9 +146,6 @@ impl Token {
         let act = acts::SEAL_ROTATE.with(&[&in_use.number(), &acts::yes_or_no(new.is_some())]);
         self.check_officers_approval(Some(officer), &act)?;
         let rotation = SealRotation::begin(in_use, &self.config.seal, new)?;
-        if rotation.changes_key() {
-            strongroom_store::check_seal_is_replaceable(&self.config)?;
-        }
         let number = self.add_replacement_seal(officer, &store, &rotation)?;
         let finished = self.write_act(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;

@@ -85,28 +85,6 @@ pub(crate) fn is_used_by_others(file: RawFd) -> bool {
     find_lock_of_other_process(file, None).is_some()
 }
 
-/// What a process that has a hard-linked token file open tells those who want to read it under another name. Each signal
-/// is a shared lock on the byte at this offset, which lies below the markers and must never change.
-#[derive(Clone, Copy)]
-#[repr(i64)]
-pub(crate) enum FileSignal {
-    /// The process has emptied the WAL, and does so after each commit. Older builds never say that.
-    CheckpointsEachCommit = 1 << 39,
-    /// A checkpoint is running, or has failed.
-    Incomplete = (1 << 39) + 2,
-}
-
-pub(super) fn set_signal(file: RawFd, signal: FileSignal, is_on: bool) {
-    let _ =
-        fcntl_lock(file, libc::F_SETLK, if is_on { libc::F_RDLCK } else { libc::F_UNLCK }, signal as i64, 1);
-}
-
-/// Returns whether another process gives this signal.
-pub(super) fn is_signalled(file: RawFd, signal: FileSignal) -> bool {
-    fcntl_lock(file, libc::F_GETLK, libc::F_WRLCK, signal as i64, 1)
-        .is_ok_and(|found| i32::from(found.l_type) != libc::F_UNLCK)
-}
-
 /// Takes SQLite's exclusive lock on the token file, until the process closes that. Returns `false` if any connection has
 /// the file open in WAL mode, or if the descriptor is read-only.
 pub(crate) fn try_lock_exclusively(file: RawFd) -> bool {

@@ -192,6 +192,11 @@ pub(crate) fn is_wal_used_by_others(file: RawFd, token: &Path) -> Result<bool, W
     }
 }
 
+/// Like [`is_wal_used_by_others`], but a deleted WAL does not count.
+pub(super) fn do_others_use_wal_at(file: RawFd, token: &Path) -> bool {
+    matches!(find_wal_files_of_other_processes(file, token, &wal_paths_of(token)), Ok((Some(_), None)))
+}
+
 /// Returns whether a connection of this process has opened a WAL of this token file, and so holds locks on it.
 pub(crate) fn is_open_in_this_process(file: FileId) -> bool {
     connections().iter().any(|entry| entry.file == file)

@@ -1,10 +1,12 @@
 //! Tests a token file that has a second hard link, and so a second WAL.
 
-use super::{TokenFixture, run_and_capture};
+use super::TokenFixture;
 use cryptoki_sys::CKR_TOKEN_WRITE_PROTECTED;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::service::Service;
+use pkcs11_tests::steps;
 use pkcs11_tests::wait::wait_until;
+use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 
 /// Links the token file into another directory, and returns a configuration for that name.
@@ -91,17 +93,38 @@ fn service_checkpoints_each_write_and_is_never_read_only() {
 }
 
 #[test]
-fn seal_key_is_not_rotated_away_from_a_linked_copy() {
-    let fixture = TokenFixture::new();
+fn second_name_continues_after_a_kill_at_any_step_under_the_first() {
+    let mut fixture = TokenFixture::new();
+    let other_name = add_link(&fixture);
+    let library = steps::build_fault_injection_library(fixture.folder.path());
+    for step in 1.. {
+        let mut command =
+            fixture.build_cli_command(&fixture.config, &["key", "create", &format!("key-{step}")]);
+        command.user_password(pkcs11_tests::PIN).env("LD_PRELOAD", &library);
+        command.env("STEPS_FOLDER", fixture.folder.path()).env("STEPS_MODE", "kill");
+        let status = command.env("STEPS_AT", step.to_string()).run().status;
+        let mut second = fixture.start_program(&other_name);
+        fixture.create_object(&mut second);
+        second.finish();
+        fixture.assert_token_intact();
+        if status.signal().is_none() {
+            assert!(status.success() && step > 20, "{status} at step {step}");
+            break;
+        }
+    }
+}
+
+/// A file that had one link for a while has kept its recorded name, although its writer has filled the WAL.
+#[test]
+fn second_name_misses_nothing_that_was_written_while_it_was_gone() {
+    let mut fixture = TokenFixture::new();
     add_link(&fixture);
-    std::fs::hard_link(fixture.path("token.seal"), fixture.path("copies/token.seal")).expect("link");
-    let rotate = || {
-        let mut command = fixture.build_cli_command(&fixture.config, &["seal", "rotate"]);
-        run_and_capture(command.officer_password(pkcs11_tests::SO_PIN))
-    };
-    let (succeeded, words) = rotate();
-    assert!(!succeeded && words.contains("other hard links"), "{words}");
-    fixture.assert_token_intact();
-    std::fs::remove_dir_all(fixture.path("copies")).expect("remove the copy");
-    assert!(rotate().0);
+    let mut first = fixture.start_program(&fixture.config);
+    fixture.create_object(&mut first);
+    std::fs::remove_dir_all(fixture.path("copies")).expect("remove the link");
+    fixture.fill_wal(&mut first);
+    let other_name = add_link(&fixture);
+    fixture.assert_verify_fails(&other_name, "under another name");
+    first.kill();
+    fixture.assert_sees_all_objects(&mut fixture.start_program(&other_name));
 }
