@@ -5,7 +5,7 @@
 //! replaced only one of the two. The token then does not open, because either file may hold a withdrawal that the other
 //! lacks, and a person chooses between them. Checking writes nothing.
 
-use super::connection::{self, OpenError, io_error, sql_error};
+use super::connection::{self, OpenError, io_error, read_meta, sql_error};
 use super::digest::StateRow;
 use super::encryption::{StoreKeys, decrypt_audit_line};
 use super::inspection::InspectedFile;
@@ -115,39 +115,70 @@ fn judge(token: &Path, config: &SlotConfig) -> Result<Verdict> {
     if lineage::proves_continuation(&alone, &with_wal) {
         return Ok(Verdict::MayBeApplied);
     }
-    let with_wal = TokenView::open(&with_wal, config);
-    // An interrupted checkpoint leaves a token file that is sound only with its WAL.
-    let Ok(alone) = TokenView::open(&alone, config) else { return with_wal.map(|_| Verdict::MayBeApplied) };
-    let evidence = match &with_wal {
-        Ok(with_wal) if with_wal.is_sound()? => {
-            with_wal.lacks_history_of(&alone)?.then_some(Evidence::LostHistory)
+    let (alone_keys, wal_keys) = (key_slot::unseal(&alone, config), key_slot::unseal(&with_wal, config));
+    let with_wal =
+        wal_keys.as_ref().map_err(|error| *error).and_then(|keys| TokenView::open(&with_wal, keys));
+    // If the seal key was rotated, it opens only one of the two, but the keys behind it are the same.
+    let keys = alone_keys.as_ref().or(wal_keys.as_ref()).map_err(|error| *error)?;
+    let evidence = match TokenView::open(&alone, keys) {
+        Ok(alone) => compare(&alone, with_wal.as_ref().ok())?,
+        Err(_) => compare_without_keys(&alone, with_wal.as_ref().map_err(|error| *error)?)?,
+    };
+    match evidence {
+        Some(evidence) => Ok(Verdict::Foreign(evidence)),
+        None => with_wal.map(|_| Verdict::MayBeApplied),
+    }
+}
+
+/// `with_wal` is `None` if the token cannot be opened with the WAL.
+fn compare(alone: &TokenView<'_>, with_wal: Option<&TokenView<'_>>) -> Result<Option<Evidence>> {
+    let evidence = match with_wal {
+        Some(with_wal) if with_wal.is_sound()? => {
+            with_wal.lacks_history_of(alone)?.then_some(Evidence::LostHistory)
         }
         _ => Some(Evidence::Damage),
     };
-    match evidence {
-        Some(evidence) if alone.is_sound()? => Ok(Verdict::Foreign(evidence)),
-        _ => with_wal.map(|_| Verdict::MayBeApplied),
+    // An interrupted checkpoint leaves a token file that is sound only with its WAL.
+    Ok(if evidence.is_some() && alone.is_sound()? { evidence } else { None })
+}
+
+/// For a token file that opens only with the WAL. Either a checkpoint was interrupted, or the WAL has come from another
+/// token together with its seal key.
+fn compare_without_keys(alone: &Connection, with_wal: &TokenView<'_>) -> Result<Option<Evidence>> {
+    let structure = alone.pragma_query_value(None, "quick_check", |row| row.get::<_, String>(0));
+    if !structure.is_ok_and(|verdict| verdict == "ok") {
+        return Ok(None);
     }
+    if !with_wal.is_sound()? {
+        return Ok(Some(Evidence::Damage));
+    }
+    let is_same_token = read_meta(alone, "token")? == read_meta(with_wal.connection, "token")?;
+    let continues = is_same_token || with_wal.was_reset_after(&change_log::positions(alone)?);
+    Ok((!continues).then_some(Evidence::LostHistory))
 }
 
 /// An unsealed token, with or without its WAL.
 struct TokenView<'a> {
     connection: &'a Connection,
-    keys: StoreKeys,
+    keys: &'a StoreKeys,
     log: AuditTip,
     /// The positions in the change log, which keep growing when the token is reinitialised or restored.
     changes: RangeInclusive<u64>,
 }
 
 impl<'a> TokenView<'a> {
-    fn open(connection: &'a Connection, config: &SlotConfig) -> Result<TokenView<'a>> {
-        let keys = key_slot::unseal(connection, config)?;
-        let log = StateRow::load(connection, &keys)?.log;
+    fn open(connection: &'a Connection, keys: &'a StoreKeys) -> Result<TokenView<'a>> {
+        let log = StateRow::load(connection, keys)?.log;
         Ok(TokenView { connection, keys, log, changes: change_log::positions(connection)? })
     }
 
+    /// A reinitialisation or a restore replaces the audit log, and clears the change log.
+    fn was_reset_after(&self, changes: &RangeInclusive<u64>) -> bool {
+        self.changes.start() > changes.end()
+    }
+
     fn is_sound(&self) -> Result<bool> {
-        let report = verify::verify(self.connection, &self.keys, &mut |_, _| {});
+        let report = verify::verify(self.connection, self.keys, &mut |_, _| {});
         match report.and_then(|report| Ok(report.faults.is_empty() && self.is_audit_log_whole()?)) {
             Err(Error::HostMemory) => Err(Error::HostMemory),
             is_sound => Ok(is_sound.unwrap_or(false)),
@@ -159,7 +190,7 @@ impl<'a> TokenView<'a> {
         let mut end: Option<AuditTip> = None;
         let mut is_chained = true;
         audit_table::export_audit_lines(self.connection, &mut |sequence, body| {
-            let line = decrypt_audit_line(&self.keys, sequence, &body).ok_or(Error::DeviceError)?;
+            let line = decrypt_audit_line(self.keys, sequence, &body).ok_or(Error::DeviceError)?;
             let follows = |end: AuditTip| {
                 sequence == end.sequence + 1
                     && AuditEntry::parse(&line).is_none_or(|entry| entry.previous == hex(&end.hash))
@@ -173,12 +204,11 @@ impl<'a> TokenView<'a> {
 
     /// Returns whether something that has happened to `earlier` has provably not happened to this token.
     fn lacks_history_of(&self, earlier: &TokenView<'_>) -> Result<bool> {
-        // A reinitialisation or a restore replaces the audit log, and clears the change log.
-        if self.changes.start() > earlier.changes.end() {
+        if self.was_reset_after(&earlier.changes) {
             return Ok(false);
         }
         // The entry is missing if the log was pruned.
-        let line = audit_table::read_audit_line(self.connection, &self.keys, earlier.log.sequence)?;
+        let line = audit_table::read_audit_line(self.connection, self.keys, earlier.log.sequence)?;
         Ok(self.changes.end() < earlier.changes.end()
             || self.log.sequence < earlier.log.sequence
             || line.is_some_and(|line| hash_line(&line) != earlier.log.hash))

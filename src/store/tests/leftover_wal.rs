@@ -234,3 +234,27 @@ fn wrong_seal_key_leaves_an_unchecked_wal_alone() {
     assert_eq!(Store::open(&config).err(), Some(Error::TokenNotRecognized));
     assert!(site.read() == files);
 }
+
+#[test]
+fn foreign_wal_is_refused_although_its_seal_key_came_with_it() {
+    for site in sites() {
+        let seal = site.config.seal.file().unwrap();
+        let other_site = Site::new(site.build);
+        let other =
+            (other_site.add_records(0..2).wal, fs::read(other_site.config.seal.file().unwrap()).unwrap());
+        let older = (site.add_records(0..2).wal, fs::read(seal).unwrap());
+        let rotated =
+            site.write(|store| drop(super::seals::rotate_seal_key(store, &site.config.seal).unwrap()));
+        site.install(&rotated.token, &rotated.wal);
+        assert_eq!(site.count_records(), 2);
+        site.log_in("officer");
+        let token = site.read().token;
+        for (wal, key) in [other, older] {
+            site.install(&token, &wal);
+            fs::write(seal, key).unwrap();
+            let (_, reason) = with_quiet_reason(|| Store::open(&site.config).map(drop)).unwrap_err();
+            assert!(reason.contains("belongs to another state"), "{reason}");
+            assert!(site.read() == Files { token: token.clone(), wal });
+        }
+    }
+}

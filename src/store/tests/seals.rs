@@ -19,7 +19,7 @@ fn begin_rotation(store: &Store, seal: &SealConfig) -> Result<SealRotation> {
     SealRotation::begin(opened, seal, None)
 }
 
-fn rotate_seal_key(store: &Store, seal: &SealConfig) -> Result<(u32, Vec<u32>)> {
+pub(super) fn rotate_seal_key(store: &Store, seal: &SealConfig) -> Result<(u32, Vec<u32>)> {
     let rotation = begin_rotation(store, seal)?;
     let number = store.write(|change| rotation.add_new_key_slot(change))?;
     store.write(|change| rotation.finish(change, seal, Some(number)))
