@@ -10,6 +10,7 @@ use serde_json::json;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
+use strongroom_base::notices::queue_notice;
 use strongroom_crypto::Secret;
 use strongroom_model::config::{PassphraseSource, SealConfig};
 use strongroom_token::SealState;
@@ -170,8 +171,20 @@ fn remove_seal(context: &mut Context, number: u32, force: bool) -> CommandResult
             _ => failure,
         }
     })?;
+    warn_of_hard_links(context);
     let sentence = format!("Removed seal {number}; its secret now opens only earlier copies of the file.");
     Ok(Output::message(sentence, json!({ "number": number })))
+}
+
+/// A seal is removed for every name of the token file, but each directory may have its own file with the old secret.
+fn warn_of_hard_links(context: &mut Context) {
+    if context.slot().is_ok_and(|slot| slot.path.metadata().is_ok_and(|file| file.nlink() > 1)) {
+        queue_notice(
+            "Warning: the token file has other hard links, as `cp -al` makes them. The old secret no longer opens those \
+             either, so give them a valid one before you delete this directory."
+                .into(),
+        );
+    }
 }
 
 fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
@@ -197,6 +210,9 @@ fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
             _ => failure,
         }
     })?;
+    if rotated.new_key {
+        warn_of_hard_links(context);
+    }
     let gone = rotated.removed.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
     let what = match (&config, rotated.new_key) {
         (_, false) => {

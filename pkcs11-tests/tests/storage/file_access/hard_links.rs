@@ -1,6 +1,6 @@
 //! Tests a token file that has a second hard link, and so a second WAL.
 
-use super::TokenFixture;
+use super::{TokenFixture, run_and_capture};
 use cryptoki_sys::CKR_TOKEN_WRITE_PROTECTED;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::service::Service;
@@ -127,4 +127,18 @@ fn second_name_misses_nothing_that_was_written_while_it_was_gone() {
     fixture.assert_verify_fails(&other_name, "under another name");
     first.kill();
     fixture.assert_sees_all_objects(&mut fixture.start_program(&other_name));
+}
+
+#[test]
+fn seal_rotation_says_that_it_reaches_the_other_names() {
+    let fixture = TokenFixture::new();
+    let rotate = || {
+        let mut command = fixture.build_cli_command(&fixture.config, &["seal", "rotate"]);
+        let (succeeded, words) = run_and_capture(command.officer_password(pkcs11_tests::SO_PIN));
+        assert!(succeeded, "{words}");
+        words.contains("other hard links")
+    };
+    assert!(!rotate());
+    add_link(&fixture);
+    assert!(rotate());
 }
