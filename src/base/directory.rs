@@ -6,7 +6,10 @@
 //!
 //! Elsewhere than in [`Directory::read_file`], hard links to other accounts' files are left to the kernel's `fs.protected_hardlinks`.
 
-use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, Stat, fstat, openat, readlinkat, statat};
+use rustix::fs::{
+    AtFlags, CWD, FileType, Mode, OFlags, PROC_SUPER_MAGIC, Stat, fstat, fstatfs, openat, readlinkat, statat,
+    unlinkat,
+};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 use std::ffi::{OsStr, OsString};
@@ -47,7 +50,7 @@ impl std::fmt::Display for UntrustedLink {
         write!(
             f,
             "{} is a link that another account (user {}) has made, and leads out of that account's directories; if \
-             you trust it, name its target instead",
+             you trust it, name its target instead, or give the link to root with `chown -h`",
             self.path.display(),
             self.owner
         )
@@ -75,6 +78,11 @@ pub fn locate(path: &Path) -> Result<Location> {
         false => Directory { path: std::env::current_dir()?, ..Directory::at(Path::new("."))? },
     };
     PathWalk { is_wary: geteuid().is_root(), links: 0 }.walk(start, path)
+}
+
+/// Returns whether the account is this one or root. In a user namespace, the host's root has another id.
+pub fn is_trusted_account(account: u32) -> bool {
+    [0, geteuid().as_raw()].contains(&account) || fs::metadata("/").is_ok_and(|top| top.uid() == account)
 }
 
 /// Returns whether `path` names something below a [`Directory`]'s descriptor. Resolving its links would undo that.
@@ -113,9 +121,7 @@ impl PathWalk {
             entry => entry?,
         };
         let status = fstat(&entry)?;
-        if FileType::from_raw_mode(status.st_mode) != FileType::Symlink
-            || location.directory.is_descriptor_table()
-        {
+        if FileType::from_raw_mode(status.st_mode) != FileType::Symlink || location.directory.is_in_procfs() {
             return Ok(location);
         }
         self.links += 1;
@@ -125,7 +131,7 @@ impl PathWalk {
         let link = UntrustedLink { path: location.path(), owner: status.st_uid };
         let text = readlinkat(&entry, "", Vec::new())?;
         let target = self.walk(location.directory, Path::new(OsStr::from_bytes(text.as_bytes())));
-        if !self.is_wary || [0, geteuid().as_raw()].contains(&link.owner) {
+        if !self.is_wary || is_trusted_account(link.owner) {
             return target;
         }
         // The directory is opened, so that the one whose owner was checked is the one that is used.
@@ -135,6 +141,7 @@ impl PathWalk {
         });
         checked
             .ok()
+            .filter(|target| !target.directory.is_in_procfs())
             .filter(|target| target.directory.metadata().is_ok_and(|found| found.uid() == link.owner))
             .ok_or_else(|| Error::other(link))
     }
@@ -219,6 +226,10 @@ impl Directory {
         Ok(Directory { file, path: self.path_of(name.as_ref()) })
     }
 
+    pub fn remove_file(&self, name: impl AsRef<OsStr>) -> Result<()> {
+        Ok(unlinkat(&self.file, name.as_ref(), AtFlags::empty())?)
+    }
+
     /// Opens the directory for reading, as locking, syncing and changing its owner need.
     pub fn reopen(&self) -> Result<File> {
         self.open_entry(OsStr::new("."), OFlags::RDONLY, 0)
@@ -239,14 +250,13 @@ impl Directory {
     }
 
     fn open_entry(&self, name: &OsStr, flags: OFlags, mode: u32) -> Result<File> {
-        let link_flag = if self.is_descriptor_table() { OFlags::empty() } else { OFlags::NOFOLLOW };
+        let link_flag = if self.is_in_procfs() { OFlags::empty() } else { OFlags::NOFOLLOW };
         Ok(openat(&self.file, name, flags | link_flag | OFlags::CLOEXEC, Mode::from_raw_mode(mode))?.into())
     }
 
-    /// Only the kernel can follow the links in this process's own table, as from `/dev/stderr` to a pipe.
-    fn is_descriptor_table(&self) -> bool {
-        self.path.starts_with("/proc")
-            && statat(CWD, DESCRIPTOR_TABLE, AtFlags::empty()).is_ok_and(|table| self.is(&table))
+    /// No account makes links there, and only the kernel can follow some of them, as from `/dev/stderr` to a pipe.
+    fn is_in_procfs(&self) -> bool {
+        fstatfs(&self.file).is_ok_and(|system| system.f_type == PROC_SUPER_MAGIC)
     }
 
     fn is(&self, entry: &Stat) -> bool {

@@ -14,7 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::access::{Access, check_access};
-use strongroom_base::directory::{check_links, locate};
+use strongroom_base::directory::{check_links, is_trusted_account, locate};
 use strongroom_base::error::succeeds_without_logging;
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::hex;
@@ -72,10 +72,9 @@ pub fn scan(token_directory: &Path) -> Result<TokenDirectories, Failure> {
 
 /// Says which of a token's files would make a program hang, or work elsewhere on another account's behalf.
 fn find_stray_file(token: &Path) -> Option<String> {
-    let own_accounts = [0, rustix::process::geteuid().as_raw()];
     list_token_files(token).into_iter().chain([token.join("token.db-journal")]).find_map(|path| {
         let entry = path.symlink_metadata().ok()?;
-        let fault = if entry.is_symlink() && !own_accounts.contains(&entry.uid()) {
+        let fault = if entry.is_symlink() && !is_trusted_account(entry.uid()) {
             "is a link that another account has made"
         } else {
             match path.metadata().ok()? {

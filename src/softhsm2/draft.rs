@@ -46,7 +46,7 @@ pub(crate) fn remove_drafts(token_directory: &Directory, serial: &str) -> io::Re
 pub(crate) fn remove_files(directory: &Directory) -> io::Result<()> {
     let mut names = directory.list()?;
     names.sort_by_key(|name| name == DRAFT_MARKER);
-    names.iter().try_for_each(|name| fs::remove_file(directory.join(name)))
+    names.iter().try_for_each(|name| directory.remove_file(name))
 }
 
 /// Creates a subdirectory that only this account can write, and opens it.
@@ -61,8 +61,8 @@ pub(crate) fn create_private_directory(parent: &Directory, name: &Path) -> io::R
     let expected = fs::File::options().write(true).create_new(true).mode(0o600).open(&probe)?.metadata()?;
     fs::remove_file(probe)?;
     let found = directory.metadata()?;
-    let is_private = found.mode() & 0o022 & !expected.mode() == 0;
-    if found.uid() != expected.uid() || !is_private || !directory.list()?.is_empty() {
+    let added_writers = found.mode() & !expected.mode() & 0o022;
+    if found.uid() != expected.uid() || added_writers != 0 || !directory.list()?.is_empty() {
         return Err(build_replaced_error(&directory));
     }
     Ok(directory)
@@ -115,7 +115,7 @@ impl<'a> DraftDirectory<'a> {
         if !self.parent.contains(&name, &self.directory) {
             return Err(build_replaced_error(&self.directory));
         }
-        fs::remove_file(self.directory.join(DRAFT_MARKER))?;
+        self.directory.remove_file(DRAFT_MARKER)?;
         self.directory.reopen()?.sync_all()?;
         self.parent.reopen()?.sync_all()?;
         self.is_published.set(true);

@@ -101,6 +101,17 @@ class Neighbours(Case):
         self.sh("rm rootonly/file")
         self.assert_root_is_untouched()
 
+    def test_tokens_are_managed_in_a_user_namespace_and_without_proc(self):
+        for wrapper in (f"setpriv --reuid={MEMBER} --regid={MEMBER} --groups=7000 unshare --map-root-user",
+                        "unshare --mount sh -c 'mount -t tmpfs none /proc; exec \"$@\"' -"):
+            with self.subTest(wrapper):
+                self.sh(f"cp $(which strongroom) ours/bin; rm -rf lib/tokens/* lib/tokens.softhsm2; chown {MEMBER}:{MEMBER} lib lib/tokens")
+                self.make_token(MEMBER, "old")
+                self.sh(f"""{wrapper} ours/bin/{CONVERT}
+                    {wrapper} ours/bin/softhsm2-util --init-token --free --label new {PINS}
+                    for label in old new; do {wrapper} ours/bin/softhsm2-util --delete-token --token $label; done""")
+                self.assertEqual(list(self.tokens.iterdir()), [])
+
     def test_a_stray_file_stops_nobody_else(self):
         theirs = self.make_token(NEIGHBOUR, "theirs", "$PWD/ours")
         twin = f"echo {(theirs / 'serial').read_text().strip()} >serial"
