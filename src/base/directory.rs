@@ -6,6 +6,8 @@
 //!
 //! Elsewhere than in [`Directory::read_file`], hard links to other accounts' files are left to the kernel's `fs.protected_hardlinks`.
 
+use crate::path::parent_directory;
+use crate::real_path::real_path;
 use rustix::fs::{
     AtFlags, CWD, FileType, Mode, OFlags, PROC_SUPER_MAGIC, Stat, fstat, fstatfs, openat, readlinkat, statat,
     unlinkat,
@@ -13,11 +15,11 @@ use rustix::fs::{
 use rustix::io::Errno;
 use rustix::process::geteuid;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{Error, ErrorKind, Result};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Component, Path, PathBuf};
 
 /// The maximum number of symbolic links followed in one path. Linux has the same limit.
@@ -37,6 +39,13 @@ pub struct Directory {
 pub struct Location {
     pub directory: Directory,
     pub name: OsString,
+}
+
+/// The path of a file that is to be written. For root it leads through the descriptor of the directory, so that no link
+/// that appears later can redirect it. Other accounts use the path as it is.
+pub struct HeldPath {
+    path: PathBuf,
+    directory: Option<Directory>,
 }
 
 #[derive(Debug)]
@@ -144,6 +153,45 @@ impl PathWalk {
             .filter(|target| !target.directory.is_in_procfs())
             .filter(|target| target.directory.metadata().is_ok_and(|found| found.uid() == link.owner))
             .ok_or_else(|| Error::other(link))
+    }
+}
+
+impl HeldPath {
+    /// Holds the name itself, even if it is a link.
+    pub fn of_name(path: &Path) -> Result<HeldPath> {
+        match path.file_name().filter(|name| path.as_os_str().as_bytes().ends_with(name.as_bytes())) {
+            Some(name) if geteuid().is_root() => {
+                Ok(HeldPath::below(Directory::open(parent_directory(path))?, name))
+            }
+            _ => Ok(HeldPath { path: path.to_owned(), directory: None }),
+        }
+    }
+
+    /// Holds the file to which the path leads. It need not exist.
+    pub fn of_target(path: &Path) -> Result<HeldPath> {
+        if geteuid().is_root() && !path.as_os_str().as_bytes().ends_with(b"/") {
+            let Location { directory, name } = locate(path)?;
+            if !directory.is_in_procfs() {
+                return Ok(HeldPath::below(directory, &name));
+            }
+        }
+        Ok(HeldPath { path: real_path(path).unwrap_or_else(|_| path.to_owned()), directory: None })
+    }
+
+    fn below(directory: Directory, name: &OsStr) -> HeldPath {
+        HeldPath { path: directory.join(name), directory: Some(directory) }
+    }
+
+    /// Opens the file. Root does not, if it has become a link.
+    pub fn open(&self, options: &mut OpenOptions) -> Result<File> {
+        if self.directory.is_some() {
+            options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+        }
+        options.open(&self.path)
+    }
+
+    pub fn as_path(&self) -> &Path {
+        &self.path
     }
 }
 

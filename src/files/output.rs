@@ -1,7 +1,7 @@
 //! Safe writing of output files. [`create_new`] never overwrites. A [`NewFile`] does not either, and gets its name only
 //! when it is complete. A [`PendingFile`] replaces a file atomically, so the previous contents survive a full disk.
 
-use crate::system::{self, check_links, real_path};
+use crate::system::{self, HeldPath};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ impl FileSensitivity {
 
 /// Creates a file that must not exist yet.
 pub fn create_new(path: &Path, contents: FileSensitivity) -> Result<File, Failure> {
-    let created = check_links(path).and_then(|()| contents.options().create_new(true).open(path));
+    let created = HeldPath::of_name(path).and_then(|held| held.open(contents.options().create_new(true)));
     created.map_err(|error| build_write_error(path, &error))
 }
 
@@ -44,20 +44,19 @@ pub fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) -> Result
     let written = file.write_all(bytes).and_then(|()| file.sync_all());
     drop(file);
     written.map_err(|error| {
-        let _ = std::fs::remove_file(path);
+        let _ = HeldPath::of_name(path).and_then(|held| std::fs::remove_file(held.as_path()));
         build_write_error(path, &error)
     })
 }
 
 /// Replaces the only copy of a secret. Unlike a [`PendingFile`], it is never written in place.
 pub fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    check_links(path)?;
-    let path = real_path(path)?;
-    let temporary = create_hidden(&path, FileSensitivity::Secret)?;
-    if !system::inherit(temporary.as_file(), &path, false)? {
+    let held = HeldPath::of_target(path)?;
+    let temporary = create_hidden(held.as_path(), FileSensitivity::Secret)?;
+    if !system::inherit(temporary.as_file(), held.as_path(), false)? {
         return Err(io::Error::other("it belongs to another account, or has several names"));
     }
-    let mut file = PendingFile::Temporary(temporary, path);
+    let mut file = PendingFile::Temporary(temporary, held);
     file.write_all(bytes).and_then(|()| file.commit())
 }
 
@@ -89,7 +88,7 @@ pub fn is_same_file(one: &Path, other: &Path) -> bool {
         return one.is_file() && (one.dev(), one.ino()) == (other.dev(), other.ino());
     }
     #[cfg(unix)]
-    let canonical = real_path;
+    let canonical = system::real_path;
     #[cfg(windows)]
     #[allow(clippy::disallowed_methods, reason = "on Windows, `real_path` does not resolve links")]
     let canonical = Path::canonicalize;
@@ -126,7 +125,7 @@ pub fn overwritten_length(path: &Path) -> Option<u64> {
 
 pub enum PendingFile {
     /// A temporary file in the target's directory, renamed over the target on commit.
-    Temporary(NamedTempFile, PathBuf),
+    Temporary(NamedTempFile, HeldPath),
     /// The target itself, written in place: a device, a pipe, or a file that cannot be replaced by a temporary file.
     InPlace {
         file: File,
@@ -144,15 +143,14 @@ impl PendingFile {
     /// Starts writing a file. `contents` sets the permissions of a new file; an existing file keeps its owner and
     /// permissions.
     pub fn with_contents(path: &Path, contents: FileSensitivity, is_input: bool) -> io::Result<PendingFile> {
-        check_links(path)?;
+        let held = HeldPath::of_target(path)?;
         let is_redirected = path.is_symlink() && path.is_file() && is_standard_output(path);
         if is_redirected && is_input {
             return Err(io::Error::other(
                 "it leads to the input, which would be overwritten while it is read",
             ));
         }
-        let path = real_path(path).unwrap_or_else(|_| path.to_owned());
-        let before = std::fs::metadata(&path).ok();
+        let before = std::fs::metadata(held.as_path()).ok();
         let needs_truncation = !is_redirected && before.as_ref().is_some_and(|before| before.is_file());
         let is_narrowed = matches!(contents, FileSensitivity::Plaintext)
             && before.as_ref().is_some_and(|before| system::is_too_open(before, !is_input));
@@ -165,7 +163,7 @@ impl PendingFile {
             // The shell's own descriptor appends if it should, and leaves the next writer after the result.
             let file = match is_redirected {
                 true => system::standard_output()?,
-                false => contents.options().create(true).open(&path)?,
+                false => held.open(contents.options().create(true))?,
             };
             if is_narrowed {
                 if !is_redirected {
@@ -183,25 +181,25 @@ impl PendingFile {
         // Check that the existing file is writable. Otherwise the rename would replace a read-only file, because it
         // needs only write access to the directory.
         if before.is_some() {
-            OpenOptions::new().write(true).open(&path)?;
+            held.open(OpenOptions::new().write(true))?;
         }
         // Keep the temporary file private until it has the existing file's permissions.
         let initially = if before.is_some() { FileSensitivity::Secret } else { contents };
-        let Ok(temporary) = create_hidden(&path, initially) else {
+        let Ok(temporary) = create_hidden(held.as_path(), initially) else {
             return open_in_place();
         };
-        if before.is_some() && !system::inherit(temporary.as_file(), &path, is_narrowed)? {
+        if before.is_some() && !system::inherit(temporary.as_file(), held.as_path(), is_narrowed)? {
             return open_in_place();
         }
-        Ok(PendingFile::Temporary(temporary, path))
+        Ok(PendingFile::Temporary(temporary, held))
     }
 
     /// Syncs the temporary file and renames it over the target.
     pub fn commit(self) -> io::Result<()> {
         match self {
-            PendingFile::Temporary(temporary, path) => {
+            PendingFile::Temporary(temporary, held) => {
                 temporary.as_file().sync_all()?;
-                system::replace(temporary, &path)
+                system::replace(temporary, held.as_path())
             }
             PendingFile::InPlace { file, needs_truncation: true } => file.set_len(0),
             PendingFile::InPlace { .. } => Ok(()),
@@ -256,8 +254,7 @@ pub fn persist_under_free_name(
 }
 
 pub fn append_and_sync(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    check_links(path)?;
-    let mut file = OpenOptions::new().append(true).create(true).open(path)?;
+    let mut file = HeldPath::of_target(path)?.open(OpenOptions::new().append(true).create(true))?;
     file.write_all(bytes).and_then(|()| file.sync_all())
 }
 
@@ -278,17 +275,20 @@ fn create_hidden(beside: &Path, contents: FileSensitivity) -> io::Result<NamedTe
 pub struct NewFile {
     file: File,
     temporary_name: Option<TempPath>,
+    /// Declared after the temporary name, which leads through it.
+    held: HeldPath,
     path: PathBuf,
 }
 
 impl NewFile {
     pub fn create(path: &Path, contents: FileSensitivity) -> Result<NewFile, Failure> {
+        let held = HeldPath::of_name(path).map_err(|error| build_write_error(path, &error))?;
         let created = match path.symlink_metadata() {
             Ok(_) => Err(ErrorKind::AlreadyExists.into()),
-            Err(_) => check_links(path).and_then(|()| create_temporary(parent_directory(path), contents)),
+            Err(_) => create_temporary(parent_directory(held.as_path()), contents),
         };
         let (file, temporary_name) = created.map_err(|error| build_write_error(path, &error))?;
-        Ok(NewFile { file, temporary_name, path: path.to_owned() })
+        Ok(NewFile { file, temporary_name, held, path: path.to_owned() })
     }
 
     /// Returns a handle for reading what was written. It shares the position of the writes.
@@ -305,13 +305,14 @@ impl NewFile {
     /// Like [`NewFile::commit`], with another name in the same directory.
     pub fn commit_as(self, path: &Path) -> Result<(), Failure> {
         let failed = |error| build_write_error(path, &error);
+        let target = self.held.as_path().with_file_name(path.file_name().unwrap_or_default());
         self.file.sync_all().map_err(failed)?;
         match self.temporary_name {
-            Some(name) => name.persist_noclobber(path).map_err(|error| failed(error.error))?,
-            None => system::name_anonymous_file(&self.file, path).map_err(failed)?,
+            Some(name) => name.persist_noclobber(&target).map_err(|error| failed(error.error))?,
+            None => system::name_anonymous_file(&self.file, &target).map_err(failed)?,
         }
-        system::sync_name(&self.file, path).map_err(|error| {
-            let _ = std::fs::remove_file(path);
+        system::sync_name(&self.file, &target).map_err(|error| {
+            let _ = std::fs::remove_file(&target);
             failed(error)
         })
     }

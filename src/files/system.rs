@@ -1,7 +1,7 @@
 //! Linux implementations of platform-specific operations. `windows.rs` has the same interface.
 
 pub use std::os::unix::fs::FileExt;
-pub use strongroom_base::directory::check_links;
+pub use strongroom_base::directory::HeldPath;
 pub use strongroom_base::real_path::real_path;
 
 use rustix::fs::{

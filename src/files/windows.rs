@@ -16,8 +16,25 @@ pub const ADMINISTRATOR: &str = "an administrator";
 pub const END_OF_INPUT: &str = "Ctrl-Z";
 pub const TEMP_DIR_VARIABLE: &str = "TMP";
 
-pub fn check_links(_: &Path) -> io::Result<()> {
-    Ok(())
+/// The path of a file that is to be written. Only on Linux is its directory held.
+pub struct HeldPath(PathBuf);
+
+impl HeldPath {
+    pub fn of_name(path: &Path) -> io::Result<HeldPath> {
+        Ok(HeldPath(path.to_owned()))
+    }
+
+    pub fn of_target(path: &Path) -> io::Result<HeldPath> {
+        Ok(HeldPath(real_path(path).unwrap_or_else(|_| path.to_owned())))
+    }
+
+    pub fn open(&self, options: &mut OpenOptions) -> io::Result<File> {
+        options.open(&self.0)
+    }
+
+    pub fn as_path(&self) -> &Path {
+        &self.0
+    }
 }
 
 /// Returns options for writing. A new file inherits the ACL of its directory.

@@ -9,7 +9,7 @@ use std::io::Read;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 use strongroom_base::descriptors::avoid_standard_streams;
-use strongroom_base::directory::{check_links, require_regular};
+use strongroom_base::directory::{HeldPath, check_links, require_regular};
 use strongroom_base::error::Result;
 
 /// Creates a new file. If `owner_from` is set, the file gets that path's owner, so that files created by root stay
@@ -48,13 +48,14 @@ pub fn create_directory(directory: &Path, owner_from: Option<&Path>) -> Result<(
         return Ok(());
     }
     directory.parent().map_or(Ok(()), |parent| create_directory(parent, owner_from))?;
-    match DirBuilder::new().mode(0o700).create(directory) {
+    let held = HeldPath::of_name(directory.components().as_path()).map_err(|e| io_error(directory, &e))?;
+    match DirBuilder::new().mode(0o700).create(held.as_path()) {
         // Another process created the directory concurrently, which counts as success.
         Err(_) if directory.is_dir() => return Ok(()),
         created => created.map_err(|e| io_error(directory, &e))?,
     }
     let flags = (OFlags::DIRECTORY | OFlags::NOFOLLOW).bits().cast_signed();
-    if let Ok(created) = OpenOptions::new().read(true).custom_flags(flags).open(directory) {
+    if let Ok(created) = OpenOptions::new().read(true).custom_flags(flags).open(held.as_path()) {
         // A program's umask, such as 177, may have taken away the owner's own permissions.
         if let Ok(mode) = created.metadata().map(|created| created.mode())
             && mode & 0o700 != 0o700

@@ -33,7 +33,7 @@ fn as_root_a_lock_deletes_only_saved_logins() {
 #[test]
 #[ignore = "needs root"]
 fn as_root_sharing_gives_the_group_no_other_file() {
-    let share = "refused --config shared/config.toml slot share 7000";
+    let share = "refused --config shared/config.toml slot share daemon";
     let prepare = "chmod 755 .; mkdir shared; cp -a token.* shared; cp strongroom.toml shared/config.toml; chown 7001 shared";
     for name in ["token.seal", "token.db"] {
         assert_contains(
@@ -60,7 +60,7 @@ fn as_root_no_file_is_written_through_a_link_of_another_account() {
         "plant closed/file token.db; refused status",
         "plant closed/file token.db; refused serve --print-unit service",
         "plant closed/file token.seal; refused seal rotate",
-        "plant closed/file strongroom-backup.service
+        "plant closed/new strongroom-backup.service
          refused backup schedule --systemd . --recipient $(strongroom backup recovery-key generate --out k | head -1)",
     ] {
         assert_contains(&run_as_root(script), REASON);
@@ -87,4 +87,22 @@ fn as_root_the_log_is_not_written_through_a_link_of_another_account() {
         r#"sed -i '1i log = "log"' strongroom.toml; plant closed/file log
         STRONGROOM_CONFIG=strongroom.toml pkcs11-tool --module {module:?} --login --pin wrong -O 2>&1 || true; untouched"#
     ));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn as_root_a_link_that_comes_and_goes_redirects_no_write() {
+    run_as_root(
+        r#"touch out; mkdir backups; plant closed/file out.link; plant closed backups.link
+        python3 -c '
+import ctypes
+exchange = ctypes.CDLL(None).renameat2
+while exchange(-100, b"out", -100, b"out.link", 2) + exchange(-100, b"backups", -100, b"backups.link", 2) == 0: pass' &
+        trap "kill $! || true" EXIT
+        for _ in $(seq 40); do
+            strongroom crypto sign web strongroom.toml --out out 2>&1 || true
+            strongroom backup create --passphrase-file strongroom.toml 2>&1 || true
+            untouched
+        done"#,
+    );
 }

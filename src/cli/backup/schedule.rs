@@ -10,7 +10,7 @@ use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
-use strongroom_base::directory::check_links;
+use strongroom_base::directory::HeldPath;
 use strongroom_base::error::Error;
 use strongroom_daemon::systemd::{
     HARDENING_LINES, format_exec_start, format_seal_credential_lines, format_token_directories,
@@ -217,7 +217,9 @@ fn write_units(
 ) -> Result<(), Failure> {
     for (name, text) in units {
         let path = folder.join(name);
-        check_links(&path).and_then(|()| fs::write(&path, text)).map_err(|e| {
+        let file = HeldPath::of_target(&path)
+            .and_then(|held| held.open(fs::File::options().write(true).create(true).truncate(true)));
+        file.and_then(|mut file| std::io::Write::write_all(&mut file, text.as_bytes())).map_err(|e| {
             failure!(
                 "{}: {e}; the schedule was saved, but its systemd timer was not written.",
                 path.display()

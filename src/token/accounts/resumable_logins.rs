@@ -20,7 +20,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use strongroom_base::directory::{Directory, check_links};
+use strongroom_base::directory::{Directory, HeldPath};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, derive};
 use strongroom_model::Id;
@@ -85,12 +85,8 @@ impl Token {
             created.or_else(
                 |error| if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) },
             )?;
-            check_links(&self.login_directory())?;
-            let mut file = OpenOptions::new()
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .open(self.login_file_path(&secret))?;
+            let held = HeldPath::of_name(&self.login_file_path(&secret))?;
+            let mut file = held.open(OpenOptions::new().write(true).create_new(true).mode(0o600))?;
             file.write_all(&[header, keys].concat())
         };
         let directory = self.login_directory();

@@ -22,7 +22,7 @@ use std::io::{ErrorKind, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use strongroom_base::directory::check_links;
+use strongroom_base::directory::HeldPath;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
 use strongroom_base::path::{file_error, parent_directory};
@@ -87,22 +87,21 @@ const STAGING_FREE_SPACE_MARGIN: u64 = 16 << 20;
 /// A temporary file unmodified for this long is assumed to be left over from a crashed process.
 const STALE_TEMP_FILE_AGE: Duration = Duration::from_secs(600);
 
-/// Creates a temporary file next to `path`, after removing stale ones.
-fn create_draft(path: &Path) -> Result<(Draft, fs::File)> {
-    let temp_file =
-        path.with_file_name(format!("{}.draft", path.file_name().unwrap_or_default().to_string_lossy()));
-    check_links(path).map_err(|e| file_error(path, &e))?;
-    remove_stale_temp_files(path, &temp_file);
+/// Creates a temporary file next to `path`, which is `held`, after removing stale ones.
+fn create_draft(path: &Path, held: &HeldPath) -> Result<(Draft, fs::File)> {
+    let name = format!("{}.draft", path.file_name().unwrap_or_default().to_string_lossy());
+    let (temp_file, shown) = (held.as_path().with_file_name(&name), path.with_file_name(&name));
+    remove_stale_temp_files(held.as_path(), &temp_file);
     // If root creates the backup in the service's directory, the file is made readable by the service. In any other
     // directory the file belongs to root.
     let file = create_file(&temp_file, 0o600, Some(parent_directory(&temp_file)));
     let file = file.map_err(|e| match e.kind() {
         ErrorKind::AlreadyExists => Error::ArgumentsBad.because(format_args!(
             "{} exists: another backup to this name is in progress, or crashed within the last {} minutes",
-            temp_file.display(),
+            shown.display(),
             STALE_TEMP_FILE_AGE.as_secs() / 60
         )),
-        _ => file_error(&temp_file, &e),
+        _ => file_error(&shown, &e),
     })?;
     Ok((Draft(temp_file), file))
 }
@@ -303,14 +302,15 @@ impl Token {
         };
         check_path_does_not_exist(&path)?;
         self.recheck_officer(&store, access)?;
-        let (temp_file, file) = create_draft(&path)?;
+        let held = HeldPath::of_name(&path).map_err(|e| file_error(&path, &e))?;
+        let (temp_file, file) = create_draft(&path, &held)?;
         let written = self.encrypt_token(&store, HashingFile::new(file, &path), recipients, now, progress)?;
         // Write the audit entry before the temporary file gets its final name, so that no backup exists without an
         // audit entry.
         let audit_entry = PendingAuditEntry::of(Event::Backup).detail("file", path.display());
         self.audit_backup_event(&store, access, written.describe(audit_entry, recipients), act)?;
         check_path_does_not_exist(&path)?;
-        temp_file.replace(&path).map_err(|e| file_error(&path, &e))?;
+        temp_file.replace(held.as_path()).map_err(|e| file_error(&path, &e))?;
         let WrittenBackup { header, bytes, records } = written;
         Ok(CreatedBackup { path, header, bytes, records })
     }
