@@ -8,7 +8,7 @@ use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use strongroom_base::directory::Directory;
+use strongroom_base::directory::{Directory, Location, is_trusted_account, locate};
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
@@ -33,13 +33,12 @@ pub(crate) fn choose_path(token_directory: &Path, keep_in: Option<&Path>) -> Res
 
 /// Opens the archive. Fails with `NotFound` if it does not exist and `creates` is false.
 pub(crate) fn open(path: &Path, creates: bool) -> io::Result<Directory> {
-    let parent = Directory::open(parent_directory(path))?;
-    let name = path.file_name().unwrap_or_default();
-    if parent.join(name).is_symlink() {
-        return Err(io::Error::other("it is a symbolic link"));
+    if path.symlink_metadata().is_ok_and(|entry| entry.is_symlink() && !is_trusted_account(entry.uid())) {
+        return Err(io::Error::other("it is a symbolic link that another account has made"));
     }
+    let Location { directory: parent, name } = locate(path)?;
     if creates {
-        match DirBuilder::new().mode(0o700).create(parent.join(name)) {
+        match DirBuilder::new().mode(0o700).create(parent.join(&name)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             created => created?,
         }
@@ -47,9 +46,10 @@ pub(crate) fn open(path: &Path, creates: bool) -> io::Result<Directory> {
     let archive = parent.subdirectory(name)?;
     let owner = archive.metadata()?.uid();
     let above = parent.metadata()?;
-    let is_own = [0, rustix::process::geteuid().as_raw()].contains(&owner);
-    // Where nobody else can write, only the owner of that place can have made it.
-    if !is_own && (owner != above.uid() || above.mode() & 0o022 != 0) {
+    // Where nobody else can write, the owner of that place has made it, or has given it away.
+    let is_place_closed =
+        above.mode() & 0o022 == 0 && (above.uid() == owner || is_trusted_account(above.uid()));
+    if !is_trusted_account(owner) && !is_place_closed {
         return Err(io::Error::other(format!("it belongs to another account (user {owner})")));
     }
     Ok(archive)

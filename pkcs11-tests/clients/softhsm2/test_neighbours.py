@@ -56,6 +56,12 @@ class Neighbours(Case):
         self.assert_root_is_untouched()
         self.sh(f"{CONVERT} --keep-in old; test -f old/demo.service.d/token.object")
 
+    def test_root_may_choose_the_archive_by_a_link_or_give_it_away(self):
+        self.make_token(MEMBER, "a")
+        self.sh(f"ln -s ../rootonly lib/tokens.softhsm2; {CONVERT}; test -f rootonly/a/token.object; rm -r lib/tokens/*")
+        self.make_token(MEMBER, "b")
+        self.sh(f"install -d -o {NEIGHBOUR} backup; {CONVERT} --keep-in backup; test -f backup/b/token.object")
+
     def test_the_directory_of_tokens_is_no_link_of_a_member(self):
         self.as_account(MEMBER, "mv lib/tokens lib/former; ln -s $PWD/rootonly lib/tokens")
         for line in [CONVERT, f"softhsm2-util --init-token --free --label a {PINS}"]:
