@@ -36,6 +36,7 @@ const FLAGS: u64 = 0x8000_534b;
 const OFFICER_BLOB: u64 = 0x8000_534c;
 const USER_BLOB: u64 = 0x8000_534d;
 
+const SQLITE_HEADER_LENGTH: u64 = 100;
 const MAX_FILE_LENGTH: u64 = 32 << 20;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -76,15 +77,15 @@ pub(crate) fn examine_directory(path: &Path) -> OldFormat {
     };
     let content = Directory::open(path).and_then(|directory| match name {
         OLD_TOKEN_FILE => Ok(parse_token_file(&read_locked(&directory, name)?).is_some()),
-        _ => Ok(directory.read_file(name)?.metadata()?.len() > 0),
+        _ => Ok(directory.read_file(name)?.metadata()?.len() >= SQLITE_HEADER_LENGTH),
     });
     match content {
         Ok(true) => OldFormat::Token,
         Ok(false) => OldFormat::Damaged(format!("{name}: {}", format::DAMAGED)),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => OldFormat::Unreadable,
-        // SoftHSM2 is writing it.
-        Err(error) if error.kind() == io::ErrorKind::TimedOut => OldFormat::Token,
-        Err(error) => OldFormat::Damaged(format!("{name}: {error}")),
+        Err(error) if !path.join(name).is_file() => OldFormat::Damaged(format!("{name}: {error}")),
+        // SoftHSM2 is writing it, or would follow a link that this account distrusts.
+        Err(_) => OldFormat::Token,
     }
 }
 
@@ -167,7 +168,7 @@ impl OldToken {
             parent.subdirectory(name).map_err(|error| failure!("{}: {error}.", path.display()))?;
         if !directory.join(OLD_TOKEN_FILE).exists() && directory.join(OLD_DATABASE_FILE).exists() {
             return Err(failure!("{} is a token of SoftHSM2's SQLite back end, which cannot be read.", path.display())
-                .hint("`strongroom key import pkcs11 MODULE` imports its extractable keys through SoftHSM2's library."));
+                .hint("`strongroom key import pkcs11 MODULE` imports its extractable keys through SoftHSM2's library. Then move the directory away."));
         }
         let (attributes, serial) = read_token_file(&directory)?;
         let label = attributes.bytes(LABEL).split(|byte| *byte == 0).next().unwrap_or_default();

@@ -121,7 +121,8 @@ class Neighbours(Case):
     def test_a_stray_file_stops_nobody_else(self):
         theirs = self.make_token(NEIGHBOUR, "theirs", "$PWD/ours")
         twin = f"echo {(theirs / 'serial').read_text().strip()} >serial"
-        for stray in ["touch token.object", "echo junk >token.object", "mkfifo token.object", "touch sqlite3.db",
+        for stray in ["touch token.object", "echo junk >token.object", "mkfifo token.object", "echo junk >sqlite3.db",
+                      "touch sqlite3.db",
                       f"touch token.db; {twin}", f"echo junk >token.db; {twin}", "echo junk >token.db",
                       "echo junk >token.db; mkfifo serial", "mkfifo token.db", "echo junk >token.db; mkfifo token.seal"]:
             with self.subTest(stray):
@@ -136,6 +137,11 @@ class Neighbours(Case):
         self.as_account(MEMBER, "mkdir lib/tokens/x; touch lib/tokens/x/token.object lib/tokens/x/a.object")
         self.assertIn("move its directory out", self.sh(CONVERT, fails=True))
         self.assertIn("lib/tokens/x: skipped", self.sh(f"rm lib/tokens/x/a.object; {CONVERT}"))
+
+    def test_a_token_that_softhsm2_would_use_is_no_stray_file(self):
+        self.make_token(MEMBER, "a")
+        self.sh("mv lib/tokens/a original; cp -rl original lib/tokens/a")
+        self.assertIn("SoftHSM2's format", self.sh("softhsm2-util --show-slots", fails=True))
 
     def test_a_token_that_cannot_be_read_is_named(self):
         self.make_token(NEIGHBOUR, "theirs", "$PWD/ours")

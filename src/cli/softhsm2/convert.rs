@@ -83,7 +83,7 @@ impl Run for ConvertTokens {
             "SoftHSM2 no longer finds these tokens. Install the drop-in before you start their programs."
                 .into(),
         );
-        for other in directory::scan(tokens[0].parent.path())?.unconverted {
+        for other in directory::scan(tokens[0].parent.path()).unwrap_or_default().unconverted {
             queue_notice(format!(
                 "Warning: the drop-in does not start until {} is converted too.",
                 other.display()
