@@ -61,6 +61,9 @@ pub fn scan(token_directory: &Path) -> Result<TokenDirectories, Failure> {
             (_, Some(reason), _) => found.unusable.push((path, reason)),
             (_, None, Ok(())) => found.ours.push(path),
             (OldFormat::Damaged(reason), ..) => found.unusable.push((path, reason)),
+            (OldFormat::None, None, Err(Errno::NOENT)) if path.join(SEAL_FILE).exists() => {
+                found.unusable.push((path, format!("its file {TOKEN_FILE} is missing")));
+            }
             (OldFormat::None, None, Err(Errno::NOENT)) => {}
             // The root of a volume has this directory, and only root can read it.
             _ if path.ends_with("lost+found") => {}

@@ -12,7 +12,7 @@ use strongroom_base::path::parent_directory;
 use strongroom_model::Id;
 use strongroom_model::config::{Config, SlotConfig};
 use strongroom_session::Library;
-use strongroom_store::{report_setup_error, warn_once};
+use strongroom_store::{report_setup_error, set_printing_despite_log, warn_once};
 use strongroom_token::{MAX_PIN_LENGTH, Token};
 
 pub const PIN_LENGTHS: std::ops::RangeInclusive<usize> = 4..=MAX_PIN_LENGTH;
@@ -22,6 +22,8 @@ pub fn initialize() -> Result<()> {
     let load = || {
         let config = DropInConfig::load()?;
         Library::start_logging(&config.library);
+        // Nobody who misses a token looks into a log file first.
+        set_printing_despite_log(config.library.log.as_deref().is_some_and(|log| log != "stderr"));
         Ok(Config { slots: find_slots(&config)?, ..config.library })
     };
     let report = |failure: Failure| report_setup_error(Error::GeneralError, failure.to_line());

@@ -87,7 +87,9 @@ use group_commit::WriteConnection;
 pub use key_ring::{KeyRing, ReencryptCursor};
 pub use key_slot::{KeySlotKey, UnlockedKeySlot};
 pub use leftover_wal::WalRemedy;
-pub use location::{is_reported, report_setup_error, report_why_unusable, warn_once};
+pub use location::{
+    is_reported, report_setup_error, report_why_unusable, set_printing_despite_log, warn_once,
+};
 pub use new_file::{create_directory, create_file, open_side_file, read_side_file};
 pub use outbox::{OutboxMark, OutboxPriority};
 pub use provider::{

@@ -9,6 +9,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use strongroom_base::directory::check_links;
 use strongroom_base::error::{Error, Result, with_reasons};
 use strongroom_base::lock::locked;
@@ -144,6 +145,17 @@ fn nearest_existing_directory(path: &Path) -> Option<PathBuf> {
 
 static REPORTED_REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
+static PRINTS_DESPITE_LOG: AtomicBool = AtomicBool::new(false);
+
+/// Decides whether the reasons that this module reports reach standard error even though logging is on.
+pub fn set_printing_despite_log(is_on: bool) {
+    PRINTS_DESPITE_LOG.store(is_on, Ordering::Relaxed);
+}
+
+fn prints_reasons() -> bool {
+    log::max_level() == log::LevelFilter::Off || PRINTS_DESPITE_LOG.load(Ordering::Relaxed)
+}
+
 /// Returns whether [`report_setup_error`] has printed this reason.
 pub fn is_reported(reason: &str) -> bool {
     locked(&REPORTED_REASONS).iter().any(|reported| reported == reason)
@@ -152,7 +164,7 @@ pub fn is_reported(reason: &str) -> bool {
 /// Logs `reason` for a setup problem and returns `error`. If logging is off, the reason is printed to standard error
 /// instead, but only once, because clients keep retrying.
 pub fn report_setup_error(error: Error, reason: String) -> Error {
-    if log::max_level() == log::LevelFilter::Off && is_new_report(&reason) {
+    if prints_reasons() && is_new_report(&reason) {
         print_warning(&reason);
     }
     error.because(reason)
@@ -161,7 +173,7 @@ pub fn report_setup_error(error: Error, reason: String) -> Error {
 /// Runs `open`, which opens or reads the token at `path`. If it fails and logging is off, the reasons are printed to
 /// standard error, once each. Programs take a token that they cannot open for absent, and may create another.
 pub fn report_why_unusable<T>(path: &Path, open: impl FnOnce() -> Result<T>) -> Result<T> {
-    if log::max_level() != log::LevelFilter::Off {
+    if !prints_reasons() {
         return open();
     }
     let (result, reasons) = with_reasons(open);
@@ -183,11 +195,10 @@ pub fn warn_once(warning: String) {
     if !is_new_report(&warning) {
         return;
     }
-    if log::max_level() == log::LevelFilter::Off {
+    if prints_reasons() {
         print_warning(&warning);
-    } else {
-        log::warn!("{warning}");
     }
+    log::warn!("{warning}");
 }
 
 fn is_new_report(text: &str) -> bool {

@@ -383,3 +383,10 @@ class Directories(Case):
                 self.assertIn(reason, self.sh("softhsm2-util --show-slots", fails=True))
                 diagnosis = self.ours.run(f"{COMMAND} doctor 2>&1").stdout
                 self.assertRegex(diagnosis, f"configuration +ok(?s:.*){token} cannot be opened: .*{reason}")
+
+    def test_neither_a_log_file_nor_a_missing_file_hides_the_reason(self):
+        token = self.ours.make_token()
+        self.ours.configure(f"strongroom.log = {self.ours.home}/log")
+        for damage, reason in [("echo junk >token.db", "not a token file"), ("rm token.db", "token.db is missing")]:
+            self.sh(f"cd {token}; {damage}")
+            self.assertIn(reason, self.ours.run(f"{TOOL} --token-label one -O").stderr)
