@@ -2,9 +2,9 @@
 //!
 //! Such an account can plant a symbolic link, or rename an entry between two steps. So root follows a link of another
 //! account only if it leads to or into a directory of that same account, where the account could have done the work
-//! itself. And what is named below a [`Directory`] stays in that directory, whatever happens to its path.
+//! itself. And what is named below a [`HeldDirectory`] stays in that directory, whatever happens to its path.
 //!
-//! Elsewhere than in [`Directory::read_file`], hard links to other accounts' files are left to the kernel's `fs.protected_hardlinks`.
+//! Elsewhere than in [`HeldDirectory::read_file`], hard links to other accounts' files are left to the kernel's `fs.protected_hardlinks`.
 
 use crate::path::parent_directory;
 use crate::real_path::real_path;
@@ -29,7 +29,7 @@ const MAX_LINKS: usize = 40;
 const DESCRIPTOR_TABLE: &str = "/proc/self/fd";
 
 /// An open directory.
-pub struct Directory {
+pub struct HeldDirectory {
     /// An `O_PATH` descriptor, which needs no permission to read.
     file: File,
     path: PathBuf,
@@ -37,7 +37,7 @@ pub struct Directory {
 
 /// A name in a directory. It was no symbolic link when it was looked up, and need not exist.
 pub struct Location {
-    pub directory: Directory,
+    pub directory: HeldDirectory,
     pub name: OsString,
 }
 
@@ -45,7 +45,7 @@ pub struct Location {
 /// that appears later can redirect it. Other accounts use the path as it is.
 pub struct HeldPath {
     path: PathBuf,
-    directory: Option<Directory>,
+    directory: Option<HeldDirectory>,
 }
 
 #[derive(Debug)]
@@ -83,8 +83,8 @@ pub fn check_links(path: &Path) -> Result<()> {
 /// Resolves a path. Accounts other than root follow every link.
 pub fn locate(path: &Path) -> Result<Location> {
     let start = match path.is_absolute() {
-        true => Directory::at(Path::new("/"))?,
-        false => Directory { path: std::env::current_dir()?, ..Directory::at(Path::new("."))? },
+        true => HeldDirectory::at(Path::new("/"))?,
+        false => HeldDirectory { path: std::env::current_dir()?, ..HeldDirectory::at(Path::new("."))? },
     };
     PathWalk { is_wary: geteuid().is_root(), links: 0 }.walk(start, path)
 }
@@ -94,7 +94,7 @@ pub fn is_trusted_account(account: u32) -> bool {
     [0, geteuid().as_raw()].contains(&account) || fs::metadata("/").is_ok_and(|top| top.uid() == account)
 }
 
-/// Returns whether `path` names something below a [`Directory`]'s descriptor. Resolving its links would undo that.
+/// Returns whether `path` names something below a [`HeldDirectory`]'s descriptor. Resolving its links would undo that.
 pub fn is_pinned(path: &Path) -> bool {
     path.strip_prefix(DESCRIPTOR_TABLE).is_ok_and(|rest| rest.components().count() > 1)
 }
@@ -106,12 +106,12 @@ struct PathWalk {
 }
 
 impl PathWalk {
-    fn walk(&mut self, start: Directory, path: &Path) -> Result<Location> {
+    fn walk(&mut self, start: HeldDirectory, path: &Path) -> Result<Location> {
         let mut location = Location { directory: start, name: ".".into() };
         for component in path.components().filter(|component| *component != Component::CurDir) {
             location = match component {
                 Component::RootDir => {
-                    Location { directory: Directory::at(Path::new("/"))?, name: ".".into() }
+                    Location { directory: HeldDirectory::at(Path::new("/"))?, name: ".".into() }
                 }
                 name => self.follow(Location {
                     directory: location.open_directory()?,
@@ -161,7 +161,7 @@ impl HeldPath {
     pub fn of_name(path: &Path) -> Result<HeldPath> {
         match path.file_name().filter(|name| path.as_os_str().as_bytes().ends_with(name.as_bytes())) {
             Some(name) if geteuid().is_root() => {
-                Ok(HeldPath::below(Directory::open(parent_directory(path))?, name))
+                Ok(HeldPath::below(HeldDirectory::open(parent_directory(path))?, name))
             }
             _ => Ok(HeldPath { path: path.to_owned(), directory: None }),
         }
@@ -178,7 +178,7 @@ impl HeldPath {
         Ok(HeldPath { path: real_path(path).unwrap_or_else(|_| path.to_owned()), directory: None })
     }
 
-    fn below(directory: Directory, name: &OsStr) -> HeldPath {
+    fn below(directory: HeldDirectory, name: &OsStr) -> HeldPath {
         HeldPath { path: directory.join(name), directory: Some(directory) }
     }
 
@@ -201,12 +201,12 @@ impl Location {
         self.directory.path_of(&self.name)
     }
 
-    /// See [`Directory::join`].
+    /// See [`HeldDirectory::join`].
     pub fn pinned_path(&self) -> PathBuf {
         self.directory.join(&self.name)
     }
 
-    pub fn open_directory(&self) -> Result<Directory> {
+    pub fn open_directory(&self) -> Result<HeldDirectory> {
         self.directory.subdirectory(&self.name)
     }
 
@@ -216,14 +216,14 @@ impl Location {
     }
 }
 
-impl Directory {
-    pub fn open(path: &Path) -> Result<Directory> {
+impl HeldDirectory {
+    pub fn open(path: &Path) -> Result<HeldDirectory> {
         locate(path)?.open_directory()
     }
 
-    fn at(path: &Path) -> Result<Directory> {
+    fn at(path: &Path) -> Result<HeldDirectory> {
         let file = openat(CWD, path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-        Ok(Directory { file: file.into(), path: path.to_owned() })
+        Ok(HeldDirectory { file: file.into(), path: path.to_owned() })
     }
 
     /// The path by which the directory was reached, without links. Use it for messages.
@@ -264,14 +264,14 @@ impl Directory {
     }
 
     /// Returns whether the entry `name` is still the directory `child`.
-    pub fn contains(&self, name: impl AsRef<OsStr>, child: &Directory) -> bool {
+    pub fn contains(&self, name: impl AsRef<OsStr>, child: &HeldDirectory) -> bool {
         statat(&self.file, name.as_ref(), AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|entry| child.is(&entry))
     }
 
     /// Opens an entry that is a directory, and no link.
-    pub fn subdirectory(&self, name: impl AsRef<OsStr>) -> Result<Directory> {
+    pub fn subdirectory(&self, name: impl AsRef<OsStr>) -> Result<HeldDirectory> {
         let file = self.open_entry(name.as_ref(), OFlags::PATH | OFlags::DIRECTORY, 0)?;
-        Ok(Directory { file, path: self.path_of(name.as_ref()) })
+        Ok(HeldDirectory { file, path: self.path_of(name.as_ref()) })
     }
 
     pub fn remove_file(&self, name: impl AsRef<OsStr>) -> Result<()> {
@@ -346,7 +346,8 @@ mod tests {
         let top = tempfile::tempdir().unwrap();
         let at = |name: &str| top.path().join(name);
         ["held", "other"].iter().for_each(|name| fs::create_dir(at(name)).unwrap());
-        let (parent, held) = (Directory::open(top.path()).unwrap(), Directory::open(&at("held")).unwrap());
+        let (parent, held) =
+            (HeldDirectory::open(top.path()).unwrap(), HeldDirectory::open(&at("held")).unwrap());
         fs::rename(at("held"), at("moved")).and_then(|()| symlink("other", at("held"))).unwrap();
         fs::write(held.join("file"), "").unwrap();
         assert!(at("moved/file").exists() && !at("other/file").exists());

@@ -8,7 +8,7 @@ use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use strongroom_base::directory::{Directory, Location, is_trusted_account, locate};
+use strongroom_base::directory::{HeldDirectory, Location, is_trusted_account, locate};
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
@@ -32,7 +32,7 @@ pub(crate) fn choose_path(token_directory: &Path, keep_in: Option<&Path>) -> Res
 }
 
 /// Opens the archive. Fails with `NotFound` if it does not exist and `creates` is false.
-pub(crate) fn open(path: &Path, creates: bool) -> io::Result<Directory> {
+pub(crate) fn open(path: &Path, creates: bool) -> io::Result<HeldDirectory> {
     if path.symlink_metadata().is_ok_and(|entry| entry.is_symlink() && !is_trusted_account(entry.uid())) {
         return Err(io::Error::other("it is a symbolic link that another account has made"));
     }
@@ -56,7 +56,7 @@ pub(crate) fn open(path: &Path, creates: bool) -> io::Result<Directory> {
 }
 
 /// Moves the token's directory into the archive. After an error, the token is still whole where it was.
-pub(crate) fn move_token(token: &OldToken, archive: &Directory) -> io::Result<()> {
+pub(crate) fn move_token(token: &OldToken, archive: &HeldDirectory) -> io::Result<()> {
     let name = Path::new(token.name());
     token.check_not_moved()?;
     match fs::rename(token.parent.join(name), archive.join(name)) {
@@ -85,7 +85,7 @@ pub(crate) fn move_token(token: &OldToken, archive: &Directory) -> io::Result<()
     Ok(())
 }
 
-fn copy_files(from: &Directory, to: &Directory) -> io::Result<()> {
+fn copy_files(from: &HeldDirectory, to: &HeldDirectory) -> io::Result<()> {
     for name in from.list()? {
         let named = |error| io::Error::other(format!("{}: {error}", from.path().join(&name).display()));
         let mut source = from.read_file(&name).map_err(named)?;

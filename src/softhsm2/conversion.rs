@@ -16,7 +16,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
-use strongroom_base::directory::Directory;
+use strongroom_base::directory::HeldDirectory;
 use strongroom_base::error::{Error, with_quiet_reason};
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::from_hex;
@@ -125,7 +125,7 @@ impl<'a> TokenConversion<'a> {
         Ok(new)
     }
 
-    fn open_archive(&self) -> Result<Directory, Failure> {
+    fn open_archive(&self) -> Result<HeldDirectory, Failure> {
         let path = parent_directory(&self.kept_as);
         archive::open(path, true).map_err(|error| build_archive_error(path, &error))
     }

@@ -10,7 +10,7 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use strongroom_base::directory::Directory;
+use strongroom_base::directory::HeldDirectory;
 use strongroom_model::Id;
 use strongroom_store::create_file;
 
@@ -20,7 +20,7 @@ pub(crate) const DRAFT_PREFIX: &str = ".strongroom-";
 const DRAFT_MARKER: &str = "unfinished";
 
 /// Returns the unfinished tokens, each with its serial number. Those of interrupted conversions have keys.
-pub fn list_drafts(token_directory: &Directory) -> io::Result<Vec<(PathBuf, String)>> {
+pub fn list_drafts(token_directory: &HeldDirectory) -> io::Result<Vec<(PathBuf, String)>> {
     let describe = |name: std::ffi::OsString| {
         let id = name.as_bytes().strip_prefix(DRAFT_PREFIX.as_bytes()).and_then(Id::parse)?;
         Some((token_directory.path().join(name), serial_of(id)))
@@ -29,7 +29,7 @@ pub fn list_drafts(token_directory: &Directory) -> io::Result<Vec<(PathBuf, Stri
 }
 
 /// Removes what interrupted conversions of this token have left, as far as that is possible.
-pub(crate) fn remove_drafts(token_directory: &Directory, serial: &str) -> io::Result<()> {
+pub(crate) fn remove_drafts(token_directory: &HeldDirectory, serial: &str) -> io::Result<()> {
     for (path, _) in list_drafts(token_directory)?.into_iter().filter(|(_, other)| other == serial) {
         let name = path.file_name().unwrap_or_default();
         if let Ok(draft) = token_directory.subdirectory(name)
@@ -43,14 +43,14 @@ pub(crate) fn remove_drafts(token_directory: &Directory, serial: &str) -> io::Re
 }
 
 /// The marker goes last, so that an interrupted removal can be repeated.
-pub(crate) fn remove_files(directory: &Directory) -> io::Result<()> {
+pub(crate) fn remove_files(directory: &HeldDirectory) -> io::Result<()> {
     let mut names = directory.list()?;
     names.sort_by_key(|name| name == DRAFT_MARKER);
     names.iter().try_for_each(|name| directory.remove_file(name))
 }
 
 /// Creates a subdirectory that only this account can write, and opens it.
-pub(crate) fn create_private_directory(parent: &Directory, name: &Path) -> io::Result<Directory> {
+pub(crate) fn create_private_directory(parent: &HeldDirectory, name: &Path) -> io::Result<HeldDirectory> {
     DirBuilder::new().mode(0o700).create(parent.join(name))?;
     let directory = parent.subdirectory(name)?;
     // A program's umask may have taken away the owner's own permissions.
@@ -68,20 +68,20 @@ pub(crate) fn create_private_directory(parent: &Directory, name: &Path) -> io::R
     Ok(directory)
 }
 
-pub(crate) fn build_replaced_error(directory: &Directory) -> io::Error {
+pub(crate) fn build_replaced_error(directory: &HeldDirectory) -> io::Error {
     io::Error::other(format!("somebody has renamed or replaced {} meanwhile", directory.path().display()))
 }
 
 /// A token that is being made. It is removed on drop, unless it was published.
 pub(crate) struct DraftDirectory<'a> {
-    parent: &'a Directory,
-    pub(crate) directory: Directory,
+    parent: &'a HeldDirectory,
+    pub(crate) directory: HeldDirectory,
     name: Id,
     is_published: Cell<bool>,
 }
 
 impl<'a> DraftDirectory<'a> {
-    pub(crate) fn create(parent: &'a Directory, name: Id) -> io::Result<DraftDirectory<'a>> {
+    pub(crate) fn create(parent: &'a HeldDirectory, name: Id) -> io::Result<DraftDirectory<'a>> {
         let directory = create_private_directory(parent, Path::new(&format!("{DRAFT_PREFIX}{name}")))?;
         let draft = DraftDirectory { parent, directory, name, is_published: Cell::new(false) };
         create_file(&draft.directory.join(DRAFT_MARKER), 0o600, None)?;

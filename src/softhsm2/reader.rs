@@ -23,7 +23,7 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-use strongroom_base::directory::Directory;
+use strongroom_base::directory::HeldDirectory;
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::notices::note_skipped;
 use strongroom_base::path::parent_directory;
@@ -43,8 +43,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct OldToken {
     /// The directory of tokens.
-    pub parent: Rc<Directory>,
-    pub(crate) directory: Directory,
+    pub parent: Rc<HeldDirectory>,
+    pub(crate) directory: HeldDirectory,
     pub label: String,
     pub serial: String,
     attributes: StoredAttributes,
@@ -75,7 +75,7 @@ pub(crate) fn examine_directory(path: &Path) -> OldFormat {
     let Some(name) = [OLD_TOKEN_FILE, OLD_DATABASE_FILE].into_iter().find(is_there) else {
         return OldFormat::None;
     };
-    let content = Directory::open(path).and_then(|directory| match name {
+    let content = HeldDirectory::open(path).and_then(|directory| match name {
         OLD_TOKEN_FILE => Ok(parse_token_file(&read_locked(&directory, name)?).is_some()),
         _ => Ok(directory.read_file(name)?.metadata()?.len() >= SQLITE_HEADER_LENGTH),
     });
@@ -100,7 +100,7 @@ fn parse_token_file(file: &[u8]) -> Option<(StoredAttributes, String)> {
     Some((attributes, serial))
 }
 
-fn list_object_files(directory: &Directory) -> io::Result<Vec<OsString>> {
+fn list_object_files(directory: &HeldDirectory) -> io::Result<Vec<OsString>> {
     let mut names = directory.list()?;
     names.retain(|name| {
         Path::new(name).extension().is_some_and(|end| end == "object") && name != OLD_TOKEN_FILE
@@ -109,19 +109,19 @@ fn list_object_files(directory: &Directory) -> io::Result<Vec<OsString>> {
 }
 
 /// Returns the directory of tokens, and the names of the tokens in it that `path` stands for.
-fn list_tokens(path: &Path) -> Result<(Directory, Vec<OsString>), Failure> {
+fn list_tokens(path: &Path) -> Result<(HeldDirectory, Vec<OsString>), Failure> {
     let failed = |error| failure!("The directory of tokens {} cannot be read: {error}.", path.display());
-    let directory = Directory::open(path).map_err(failed)?;
+    let directory = HeldDirectory::open(path).map_err(failed)?;
     let name_of = |path: &Path| path.file_name().unwrap_or_default().to_owned();
     // A damaged token with objects is no stray file, and must not be overlooked.
     let has_objects = |path: &Path| {
         path.join(OLD_TOKEN_FILE).symlink_metadata().is_ok()
-            && Directory::open(path)
+            && HeldDirectory::open(path)
                 .and_then(|token| list_object_files(&token))
                 .is_ok_and(|names| !names.is_empty())
     };
     if directory::is_unconverted(directory.path()) || has_objects(directory.path()) {
-        let parent = Directory::open(parent_directory(directory.path())).map_err(failed)?;
+        let parent = HeldDirectory::open(parent_directory(directory.path())).map_err(failed)?;
         return Ok((parent, vec![name_of(directory.path())]));
     }
     let mut found = directory::scan(directory.path())?;
@@ -162,7 +162,7 @@ pub fn find_tokens(directory: &Path, wanted: Option<&str>) -> Result<Vec<OldToke
 }
 
 impl OldToken {
-    fn open(parent: &Rc<Directory>, name: &OsStr) -> Result<OldToken, Failure> {
+    fn open(parent: &Rc<HeldDirectory>, name: &OsStr) -> Result<OldToken, Failure> {
         let path = parent.path().join(name);
         let directory =
             parent.subdirectory(name).map_err(|error| failure!("{}: {error}.", path.display()))?;
@@ -288,7 +288,7 @@ impl ObjectFile {
     }
 }
 
-fn read_token_file(directory: &Directory) -> Result<(StoredAttributes, String), Failure> {
+fn read_token_file(directory: &HeldDirectory) -> Result<(StoredAttributes, String), Failure> {
     let file =
         read_locked(directory, OLD_TOKEN_FILE).map_err(|error| format!("the file cannot be read: {error}"));
     file.and_then(|file| parse_token_file(&file).ok_or_else(|| format::DAMAGED.into())).map_err(|reason| {
@@ -298,7 +298,7 @@ fn read_token_file(directory: &Directory) -> Result<(StoredAttributes, String), 
 }
 
 /// SoftHSM2 truncates a file and writes it again, under a lock on that file.
-fn read_locked(directory: &Directory, name: impl AsRef<Path>) -> io::Result<Secret> {
+fn read_locked(directory: &HeldDirectory, name: impl AsRef<Path>) -> io::Result<Secret> {
     let mut file = directory.read_file(name)?;
     let start = Instant::now();
     while let Err(Errno::AGAIN | Errno::ACCESS) = fcntl_lock(&file, FlockOperation::NonBlockingLockShared) {

@@ -4,7 +4,7 @@ use crate::configuration::{self, DropInConfig, place_slot};
 use crate::directory::{self, read_serial, serial_of, slot_number};
 use crate::draft::{DRAFT_PREFIX, DraftDirectory};
 use std::path::{Path, PathBuf};
-use strongroom_base::directory::Directory;
+use strongroom_base::directory::HeldDirectory;
 use strongroom_base::error::{Error, Result, with_quiet_reason};
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::format_names;
@@ -141,7 +141,7 @@ fn take_spare_slot(library: &Library, spare: &SlotConfig, name: Id, pin: &[u8], 
             format!("no token can be created in {}: {error}", parent.display()),
         )
     };
-    let held_parent = Directory::open(parent).map_err(failed)?;
+    let held_parent = HeldDirectory::open(parent).map_err(failed)?;
     let draft = DraftDirectory::create(&held_parent, name).map_err(failed)?;
     Token::new(place_slot(spare, spare.id, &draft.directory.pinned_path(), None)).initialize(pin, label)?;
     spare.drop_in.iter().try_for_each(|slot| draft.apply_umask(slot.umask)).map_err(failed)?;

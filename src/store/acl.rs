@@ -21,15 +21,15 @@ const OWNING_GROUP_TAG: u16 = 4;
 const GROUP_TAG: u16 = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Entry {
+struct AclEntry {
     tag: u16,
     id: u32,
     permissions: u16,
 }
 
-impl Entry {
-    fn parse(bytes: &[u8; 8]) -> Entry {
-        Entry {
+impl AclEntry {
+    fn parse(bytes: &[u8; 8]) -> AclEntry {
+        AclEntry {
             tag: u16::from_le_bytes([bytes[0], bytes[1]]),
             permissions: u16::from_le_bytes([bytes[2], bytes[3]]),
             id: u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]),
@@ -51,7 +51,7 @@ pub(crate) fn grant_same_access(from: (&Path, &Stat), to: (BorrowedFd<'_>, &Stat
     let ((path, source), (file, target)) = (from, to);
     let acl = read(|buffer| lgetxattr(path, ATTRIBUTE, buffer))?;
     let acl = acl.as_deref().and_then(|acl| acl.split_at_checked(HEADER_LENGTH)).map(|(header, entries)| {
-        let mut entries: Vec<_> = entries.as_chunks().0.iter().map(Entry::parse).collect();
+        let mut entries: Vec<_> = entries.as_chunks().0.iter().map(AclEntry::parse).collect();
         if target.st_uid != source.st_uid {
             name_in_entry(&mut entries, OWNER_TAG, USER_TAG, source.st_uid);
         }
@@ -60,17 +60,17 @@ pub(crate) fn grant_same_access(from: (&Path, &Stat), to: (BorrowedFd<'_>, &Stat
             entries.iter_mut().filter(|one| one.tag == OWNING_GROUP_TAG).for_each(|one| one.permissions = 0);
         }
         entries.sort_unstable();
-        header.iter().copied().chain(entries.into_iter().flat_map(Entry::to_bytes)).collect()
+        header.iter().copied().chain(entries.into_iter().flat_map(AclEntry::to_bytes)).collect()
     });
     write(file, acl)
 }
 
 /// Gives the user or group `id` the permissions of the entry with the tag `unnamed`.
-fn name_in_entry(entries: &mut Vec<Entry>, unnamed: u16, tag: u16, id: u32) {
-    let applies = |one: &Entry| one.tag == unnamed || (one.tag, one.id) == (tag, id);
+fn name_in_entry(entries: &mut Vec<AclEntry>, unnamed: u16, tag: u16, id: u32) {
+    let applies = |one: &AclEntry| one.tag == unnamed || (one.tag, one.id) == (tag, id);
     let permissions = entries.iter().filter(|one| applies(one)).fold(0, |all, one| all | one.permissions);
     entries.retain(|one| (one.tag, one.id) != (tag, id));
-    entries.push(Entry { tag, id, permissions });
+    entries.push(AclEntry { tag, id, permissions });
 }
 
 fn read(get: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> io::Result<Option<Vec<u8>>> {

@@ -38,7 +38,7 @@ pub fn keep_wal_until_close() {
 
 /// Why the WAL should be emptied at the next opportunity. A later variant is more urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Backlog {
+enum WalBacklog {
     None,
     /// The token file lacks a commit, or a killed process may have left deleted data in the WAL.
     Commits,
@@ -48,7 +48,7 @@ enum Backlog {
 
 /// What a store knows about its need for checkpoints.
 pub(super) struct CheckpointState {
-    backlog: Backlog,
+    backlog: WalBacklog,
     /// Whether the last attempt failed. A reader that outlasts one wait, such as a backup, would outlast the next too.
     was_blocked: bool,
     last_write: Option<Instant>,
@@ -57,7 +57,12 @@ pub(super) struct CheckpointState {
 
 impl CheckpointState {
     pub(super) fn new() -> CheckpointState {
-        CheckpointState { backlog: Backlog::Commits, was_blocked: false, last_write: None, writes_in_run: 0 }
+        CheckpointState {
+            backlog: WalBacklog::Commits,
+            was_blocked: false,
+            last_write: None,
+            writes_in_run: 0,
+        }
     }
 
     /// Counts a write, and returns whether it is among the first of its run.
@@ -87,9 +92,9 @@ impl Store {
         let is_occasional = counts && state.count_write(Instant::now());
         let is_due = is_linked || is_occasional || (counts && self.connector.is_drop_in());
         if commit.has_deletion {
-            state.backlog = Backlog::DeletedData;
+            state.backlog = WalBacklog::DeletedData;
         } else if is_due {
-            state.backlog = state.backlog.max(Backlog::Commits);
+            state.backlog = state.backlog.max(WalBacklog::Commits);
         }
         let may_wait = is_due && !state.was_blocked;
         let wait = if may_wait && is_linked {
@@ -114,9 +119,9 @@ impl Store {
         self.checkpoint_if_wal_unlinked();
         let _gate = FORK_LOCK.read();
         let wait = match locked(&self.checkpoints).backlog {
-            Backlog::None => return,
-            Backlog::Commits => Duration::ZERO,
-            Backlog::DeletedData => wait,
+            WalBacklog::None => return,
+            WalBacklog::Commits => Duration::ZERO,
+            WalBacklog::DeletedData => wait,
         };
         // Another thread may be waiting for a long writer. It purges after its own commit.
         let mut slot = if wait.is_zero() { self.writer.try_lock() } else { Some(self.writer.lock()) };
@@ -138,14 +143,14 @@ impl Store {
     }
 
     fn clear_backlog(&self, connection: &mut Connection, wait: Duration) -> Result<(), CheckpointFailure> {
-        if locked(&self.checkpoints).backlog == Backlog::None {
+        if locked(&self.checkpoints).backlog == WalBacklog::None {
             return Ok(());
         }
         let emptied = self.connector.empty_wal(connection, wait);
         let mut state = locked(&self.checkpoints);
         state.was_blocked = emptied.is_err();
         if emptied.is_ok() {
-            state.backlog = Backlog::None;
+            state.backlog = WalBacklog::None;
         }
         emptied
     }

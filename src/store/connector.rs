@@ -22,7 +22,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use strongroom_base::directory::Directory;
+use strongroom_base::directory::HeldDirectory;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::path::parent_directory;
 use strongroom_model::config::SlotConfig;
@@ -108,7 +108,7 @@ impl Connector {
             // stays accessible to that owner when root restores it from a backup.
             let file = create_file(&draft.0, 0o600, config.seal.file()).map_err(failed)?;
             // That owner could replace the draft by a link, which SQLite does not follow in a pinned path.
-            let directory = Directory::open(parent_directory(path)).map_err(failed)?;
+            let directory = HeldDirectory::open(parent_directory(path)).map_err(failed)?;
             let pinned = directory.join(draft.0.file_name().unwrap_or_default());
             let connection = open_with_vfs(&pinned, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
             // No syncs or on-disk journal are needed: an incomplete temporary file is discarded, and a complete one is

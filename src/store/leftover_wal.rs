@@ -55,9 +55,9 @@ pub(crate) fn check(
         // The check holds no lock, so another process may have applied the WAL in the middle of it.
         let is_settled = || file.is_wal_in_use() == Ok(false) && list_modifications(file.path) == before;
         match verdict {
-            Ok(Verdict::MayBeApplied) => return Ok(WalState::LeftOver),
+            Ok(WalVerdict::MayBeApplied) => return Ok(WalState::LeftOver),
             _ if !is_settled() => {}
-            Ok(Verdict::Foreign(evidence)) => {
+            Ok(WalVerdict::Foreign(evidence)) => {
                 return Err(build_foreign_wal_error(file.path, config, evidence).into());
             }
             // Again, to log the reason.
@@ -71,7 +71,9 @@ pub(crate) fn check(
 /// Writes a left-over WAL to the token file, unless it is foreign, or another process has the file open.
 pub(crate) fn try_apply(file: &InspectedFile<'_>, config: &SlotConfig) -> bool {
     without_error_logging(|| {
-        judge(file.path, config) == Ok(Verdict::MayBeApplied) && file.try_lock() && apply(file.path).is_ok()
+        judge(file.path, config) == Ok(WalVerdict::MayBeApplied)
+            && file.try_lock()
+            && apply(file.path).is_ok()
     })
 }
 
@@ -97,23 +99,23 @@ fn open_views(token: &Path) -> Result<[Connection; 2]> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum WalVerdict {
     MayBeApplied,
-    Foreign(Evidence),
+    Foreign(WalHarm),
 }
 
 /// What is wrong with the token if a foreign WAL is applied.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Evidence {
+enum WalHarm {
     Damage,
     LostHistory,
 }
 
 /// Fails if the seal key opens the token neither with the WAL nor without it.
-fn judge(token: &Path, config: &SlotConfig) -> Result<Verdict> {
+fn judge(token: &Path, config: &SlotConfig) -> Result<WalVerdict> {
     let [alone, with_wal] = open_views(token)?;
     if lineage::proves_continuation(&alone, &with_wal) {
-        return Ok(Verdict::MayBeApplied);
+        return Ok(WalVerdict::MayBeApplied);
     }
     let (alone_keys, wal_keys) = (key_slot::unseal(&alone, config), key_slot::unseal(&with_wal, config));
     let with_wal =
@@ -125,18 +127,18 @@ fn judge(token: &Path, config: &SlotConfig) -> Result<Verdict> {
         Err(_) => compare_without_keys(&alone, with_wal.as_ref().map_err(|error| *error)?)?,
     };
     match evidence {
-        Some(evidence) => Ok(Verdict::Foreign(evidence)),
-        None => with_wal.map(|_| Verdict::MayBeApplied),
+        Some(evidence) => Ok(WalVerdict::Foreign(evidence)),
+        None => with_wal.map(|_| WalVerdict::MayBeApplied),
     }
 }
 
 /// `with_wal` is `None` if the token cannot be opened with the WAL.
-fn compare(alone: &TokenView<'_>, with_wal: Option<&TokenView<'_>>) -> Result<Option<Evidence>> {
+fn compare(alone: &TokenView<'_>, with_wal: Option<&TokenView<'_>>) -> Result<Option<WalHarm>> {
     let evidence = match with_wal {
         Some(with_wal) if with_wal.is_sound()? => {
-            with_wal.lacks_history_of(alone)?.then_some(Evidence::LostHistory)
+            with_wal.lacks_history_of(alone)?.then_some(WalHarm::LostHistory)
         }
-        _ => Some(Evidence::Damage),
+        _ => Some(WalHarm::Damage),
     };
     // An interrupted checkpoint leaves a token file that is sound only with its WAL.
     Ok(if evidence.is_some() && alone.is_sound()? { evidence } else { None })
@@ -144,17 +146,17 @@ fn compare(alone: &TokenView<'_>, with_wal: Option<&TokenView<'_>>) -> Result<Op
 
 /// For a token file that opens only with the WAL. Either a checkpoint was interrupted, or the WAL has come from another
 /// token together with its seal key.
-fn compare_without_keys(alone: &Connection, with_wal: &TokenView<'_>) -> Result<Option<Evidence>> {
+fn compare_without_keys(alone: &Connection, with_wal: &TokenView<'_>) -> Result<Option<WalHarm>> {
     let structure = alone.pragma_query_value(None, "quick_check", |row| row.get::<_, String>(0));
     if !structure.is_ok_and(|verdict| verdict == "ok") {
         return Ok(None);
     }
     if !with_wal.is_sound()? {
-        return Ok(Some(Evidence::Damage));
+        return Ok(Some(WalHarm::Damage));
     }
     let is_same_token = read_meta(alone, "token")? == read_meta(with_wal.connection, "token")?;
     let continues = is_same_token || with_wal.was_reset_after(&change_log::positions(alone)?);
-    Ok((!continues).then_some(Evidence::LostHistory))
+    Ok((!continues).then_some(WalHarm::LostHistory))
 }
 
 /// An unsealed token, with or without its WAL.
@@ -215,15 +217,15 @@ impl<'a> TokenView<'a> {
     }
 }
 
-fn build_foreign_wal_error(token: &Path, config: &SlotConfig, evidence: Evidence) -> Error {
+fn build_foreign_wal_error(token: &Path, config: &SlotConfig, evidence: WalHarm) -> Error {
     let selection = match (&config.drop_in, &config.source) {
         (Some(_), _) => format!("--softhsm2-token {}", quoted(parent_directory(token))),
         (None, Some(source)) => format!("--config {} --slot {}", quoted(source), config.id),
         (None, None) => format!("--slot {}", config.id),
     };
     let (effect, alternative) = match evidence {
-        Evidence::Damage => ("damage the token", ""),
-        Evidence::LostHistory => ("undo some of its changes", ", or add --apply to keep those instead"),
+        WalHarm::Damage => ("damage the token", ""),
+        WalHarm::LostHistory => ("undo some of its changes", ", or add --apply to keep those instead"),
     };
     let reason = format!(
         "{0}{WAL_SUFFIX} belongs to another state of the token than {0}, and would {effect}; both are unchanged. If you \
@@ -253,7 +255,7 @@ pub(crate) fn resolve(
     if is_wal_empty(token) || file.is_wal_in_use() == Ok(true) {
         return Ok(None);
     }
-    let Ok(Verdict::Foreign(evidence)) = without_error_logging(|| judge(token, config)) else {
+    let Ok(WalVerdict::Foreign(evidence)) = without_error_logging(|| judge(token, config)) else {
         return check(file, config).map(|_| None).map_err(OpenError::into_error);
     };
     if !file.try_lock() {
@@ -269,10 +271,10 @@ pub(crate) fn resolve(
             let moved = fs::rename(&wal, &kept).and_then(|()| sync_parent_directory(&kept));
             moved.map(|()| Some(kept)).map_err(|error| io_error(&wal, &error))
         }
-        (WalRemedy::Apply, Evidence::Damage) => {
+        (WalRemedy::Apply, WalHarm::Damage) => {
             Err(Error::FunctionFailed.because("the WAL would damage the token, so it can only be set aside"))
         }
-        (WalRemedy::Apply, Evidence::LostHistory) => {
+        (WalRemedy::Apply, WalHarm::LostHistory) => {
             let kept = choose_unused_name(token);
             Draft::copy_of(file.file(), token)
                 .and_then(|copy| copy.link(&kept))

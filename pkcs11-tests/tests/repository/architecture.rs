@@ -443,7 +443,7 @@ fn mechanisms_are_listed_once() {
 #[test]
 fn types_do_not_share_a_name() {
     const CONVENTIONAL: [&str; 1] = ["Result"];
-    const ONE_FOR_EACH_PLATFORM: [&str; 2] = ["LocalState", "SpinReader"];
+    const ONE_FOR_EACH_PLATFORM: [&str; 3] = ["HeldPath", "LocalState", "SpinReader"];
     let (files, mut homes, mut shared) = (read_source_files(), std::collections::HashMap::new(), Vec::new());
     for (path, text) in &files {
         if ["test", "fuzzing", "attacks/search", "differential"]

@@ -11,7 +11,7 @@ use std::fs::{self, File, Permissions};
 use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use strongroom_base::directory::{Directory, locate, require_regular};
+use strongroom_base::directory::{HeldDirectory, locate, require_regular};
 use strongroom_base::hint::hint;
 use strongroom_daemon::setup::lookup_group_id;
 use strongroom_model::backup::BACKUP_EXTENSION;
@@ -45,7 +45,7 @@ impl Change {
 
 /// Shares a directory with the group, along with the files in it that `is_ours` accepts. `changes` receives each step.
 fn share_directory(
-    directory: &Directory,
+    directory: &HeldDirectory,
     is_ours: impl Fn(&str) -> bool,
     changes: &mut dyn FnMut(Change) -> Result<()>,
 ) -> Result<()> {
@@ -119,7 +119,7 @@ pub(crate) fn share_token_with_group(context: &mut Context, group: &str) -> Comm
             changes(Change::of_file(file, seal, Some(0), 0o640)?)?;
         }
         share_directory(&location.directory, is_ours, changes)?;
-        match Directory::open(&directory.join("backups")) {
+        match HeldDirectory::open(&directory.join("backups")) {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(()),
             backups => share_directory(&backups?, |name| name.ends_with(BACKUP_EXTENSION), changes),
         }

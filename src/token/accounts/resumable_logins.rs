@@ -20,7 +20,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use strongroom_base::directory::{Directory, HeldPath};
+use strongroom_base::directory::{HeldDirectory, HeldPath};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, derive};
 use strongroom_model::Id;
@@ -112,7 +112,7 @@ impl Token {
     pub fn prune_resumable_logins(&self, ended: Option<Id>) {
         let Ok(boot) = boot_id() else { return };
         // Root may be doing this in the service's directory.
-        let Ok(directory) = Directory::open(&self.login_directory()) else { return };
+        let Ok(directory) = HeldDirectory::open(&self.login_directory()) else { return };
         for name in directory.list().unwrap_or_default().into_iter().filter(|name| is_login_file_name(name)) {
             let content = strongroom_store::read_side_file(&directory.join(&name));
             let user = content.ok().and_then(|content| parse_login_file_user(&content, &boot));
