@@ -17,6 +17,7 @@
 //! closing the file.
 
 use super::connection::open_for_writing;
+use super::location::report_setup_error;
 use super::reader::{WAL_SUFFIX, sidecar_path, write_access_error};
 use super::{leftover_wal, side_files, vfs};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -24,14 +25,12 @@ use std::fs::{self, File};
 use std::os::fd::{AsRawFd, IntoRawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use strongroom_base::descriptors::avoid_standard_streams;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_base::real_path::real_path;
-use strongroom_base::warning::print_warning;
 use strongroom_crypto::random;
 
 /// The marker memfds, by name, with which this loaded copy of the library has claimed token files against other copies
@@ -205,13 +204,7 @@ fn build_already_claimed_error(path: &Path) -> Error {
         "{}: open in another copy of Strongroom in this process; two copies would corrupt it, so load only one",
         path.display()
     );
-    // This is a configuration mistake and logging may be off, so also print it to standard error. Print it only once,
-    // because clients keep retrying.
-    static WARNING_PRINTED: AtomicBool = AtomicBool::new(false);
-    if !WARNING_PRINTED.swap(true, Ordering::Relaxed) {
-        print_warning(&text);
-    }
-    Error::TokenNotRecognized.because(text)
+    report_setup_error(Error::TokenNotRecognized, text)
 }
 
 /// Returns the name of the memfd that marks a token file as claimed. It includes the file's device and inode, and the
