@@ -178,6 +178,7 @@ pub static NEVER_COVERED: &[(&[&str], &str)] = &[
             "cluster reconnect",
             "slot convert-softhsm2",
             "slot rename",
+            "slot resolve-wal",
             "slot share",
         ],
         "It needs the token's file, and admits no user, client or other host",
