@@ -390,3 +390,17 @@ class Directories(Case):
         for damage, reason in [("echo junk >token.db", "not a token file"), ("rm token.db", "token.db is missing")]:
             self.sh(f"cd {token}; {damage}")
             self.assertIn(reason, self.ours.run(f"{TOOL} --token-label one -O").stderr)
+
+    # Threat model, "The drop-in for SoftHSM2": read access to a token's directory, or a copy of it
+    def test_a_copy_gives_a_private_object_only_to_a_pin(self):
+        token, value = self.ours.make_token(), os.urandom(32)
+        self.ours.log_in()
+        self.ours.create("SECRET_KEY", key_type="CKK_AES", token=True, private=True, extractable=True, value=value)
+        self.ours.stop()
+        self.assertFalse(any(value in file.read_bytes() for file in token.iterdir()))
+        self.sh(f"cp -r {token} copy; rm -r {token}; mv copy tokens")
+        self.ours.start()
+        self.ours.open(self.ours.slots()[0])
+        self.assertEqual(self.ours.find(CLASS="CKO_SECRET_KEY"), [])
+        self.ours.log_in()
+        self.assertEqual(self.ours.read(*self.ours.find(CLASS="CKO_SECRET_KEY"), "value"), value)

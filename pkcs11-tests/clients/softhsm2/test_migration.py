@@ -160,6 +160,7 @@ class Migration(Case):
         self.assertEqual(self.outcomes(), ["failed"] * 3)
         self.assertEqual(self.outcomes(" ".join(f"--unchecked {path}" for path in self.object_files())), ["imported"] * 3)
 
+    # Threat model, "The drop-in for SoftHSM2": write access to the old files before a conversion or an import
     def test_a_file_cannot_name_our_own_attributes(self):
         self.real.log_in()
         self.real.generate(token=True, value_len=32)

@@ -89,6 +89,7 @@ class Neighbours(Case):
         draft = hidden.rename(self.tokens / f".strongroom-{own.name}")
         self.sh(f"{CONVERT}; test -s {draft}/token.db")
 
+    # Threat model, "The drop-in for SoftHSM2": write access to the directory of tokens, as the group `softhsm` has
     def test_no_object_is_read_through_a_link_of_a_member(self):
         theirs = self.make_token(NEIGHBOUR, "theirs")
         self.as_account(NEIGHBOUR, f"{KEY} --token-label theirs")
@@ -157,6 +158,7 @@ class Neighbours(Case):
                 self.sh(f'unshare --mount bash -ec "mount --bind passwd /etc/passwd; env -u SOFTHSM2_CONF {home} {tool}" | grep found')
             self.sh("rm -r lib/tokens/found")
 
+    # Threat model, "The drop-in for SoftHSM2": control of a privileged program's environment
     def test_a_privileged_program_opens_no_other_directory_in_silence(self):
         self.make_token(MEMBER, "found", "$PWD/ours")
         self.sh("""install -D -m 644 softhsm2.conf .config/softhsm2/softhsm2.conf; chmod -R a+rX .config

@@ -180,7 +180,9 @@ fn documented_commands_do_not_destroy_data_without_warning() {
 }
 
 /// The rows of the threat model that cannot be tested, each with the reason.
-const UNTESTABLE_THREATS: [(&str, &str); 7] = [
+const UNTESTABLE_THREATS: [(&str, &str); 9] = [
+    ("a copy of the host's disk with the file, the token file and the seal key", "nothing is defended"),
+    ("SoftHSM2's old files, which a conversion keeps", "nothing is defended"),
     ("the swap space", "what the kernel writes there is its own choice"),
     ("the program's own buffers", "the program wipes them, not the library"),
     ("a debugger on the program, or root", "nothing is defended"),
@@ -209,7 +211,7 @@ fn each_row_of_the_threat_model_has_a_test() {
             && !titles.iter().any(|title| cell.starts_with(title))
     });
     let (mut covered, mark) = (Vec::new(), "Threat model, \"");
-    for (file, text) in [".rs", ".sh"].iter().flat_map(|ending| read_project_files(ending)) {
+    for (file, text) in [".rs", ".sh", ".py"].iter().flat_map(|ending| read_project_files(ending)) {
         for line in text.lines().filter(|_| !file.ends_with("repository/documentation.rs")) {
             let comment = line.trim_start().trim_start_matches(['/', '#']).trim_start();
             let Some((section, cell)) = comment.strip_prefix(mark).and_then(|row| row.split_once("\": "))

@@ -7,6 +7,7 @@ use pkcs11_tests::{module_path, p11_kit, token_flags};
 use std::ffi::CString;
 use std::process::Command;
 
+/// Threat model, "A password file": a way to call the program's library, as through `p11-kit server`
 #[test]
 fn the_file_is_read_at_each_login_however_it_was_saved() {
     let utf16: Vec<u8> = "\u{feff}user-1234\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -59,6 +60,7 @@ fn a_bad_file_names_its_cause_and_locks_nobody_out() {
     });
 }
 
+/// Threat model, "A password file": the file, or the program's account and configuration
 #[test]
 fn the_file_serves_only_the_login_of_a_user() {
     on_each_route(|deployment| {
