@@ -342,6 +342,11 @@ pub fn run(build: BuildInfo) -> ExitCode {
     match Arguments::parse_args(&mut description, std::env::args_os()) {
         Ok(arguments) => {
             output::set_token_options(&arguments.options);
+            // Closing the token empties the WAL. Only interactive mode is likely to be killed long before that.
+            #[cfg(unix)]
+            if !matches!(arguments.command, Command::Interactive(..)) {
+                strongroom_store::keep_wal_until_close();
+            }
             let mut context = Context::new(arguments.options.clone());
             let outcome = arguments.execute(&mut context);
             context.close();

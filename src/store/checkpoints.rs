@@ -2,7 +2,7 @@
 //!
 //! SQLite does that when the last connection closes, but most programs exit without C_Finalize. File tools then copy
 //! the token file without its WAL, or pair it with another. So a program empties the WAL after its occasional writes,
-//! which costs three syncs. It keeps the WAL during a long run of writes, and a service after its first write.
+//! which costs three syncs. It keeps the WAL during a long run of writes, and services and commands keep it until they end.
 //!
 //! The WAL is also emptied after each deletion, because it still holds the deleted data, and after every commit
 //! while the token file has several hard links (`hard_links.rs`).
@@ -84,6 +84,14 @@ pub(super) struct CommitContents {
 }
 
 impl Store {
+    /// Notes that no killed process has left anything in the WAL, if that is so. Call it before the first write.
+    pub(super) fn notice_empty_wal(&self) {
+        let mut state = locked(&self.checkpoints);
+        if state.backlog == WalBacklog::Commits && self.connector.is_wal_empty() {
+            state.backlog = WalBacklog::None;
+        }
+    }
+
     /// Empties the WAL if this commit calls for that, or an earlier attempt has failed.
     pub(super) fn checkpoint_after_commit(&self, connection: &mut Connection, commit: CommitContents) {
         let is_linked = self.connector.has_several_links();
@@ -137,8 +145,10 @@ impl Store {
     pub(super) fn checkpoint_before_close(&self) {
         if let Some(writer) = self.writer.lock().as_mut()
             && !self.connector.is_wal_empty()
+            && let Err(failure @ CheckpointFailure::Error(_)) =
+                self.connector.empty_wal(&mut writer.connection, Duration::ZERO)
         {
-            let _ = self.connector.empty_wal(&mut writer.connection, Duration::ZERO);
+            self.warn_of_incomplete_file(failure);
         }
     }
 

@@ -144,6 +144,7 @@ impl WriterGuard<'_> {
                 .because("the application closed the token file's descriptor during a write to that file")));
         }
         if self.slot.is_none() {
+            self.store.notice_empty_wal();
             *self.slot =
                 Some(WriteConnection { connection: self.store.connector.writer()?, open_group: None });
         }

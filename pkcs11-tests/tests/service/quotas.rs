@@ -247,7 +247,9 @@ fn as_root_other_accounts_cannot_create_or_reset_a_token() {
     let mut other_account = client_under_account(&service, LIGHT_CLIENT_UID);
     assert_eq!(other_account.request_number("reset it"), CKR_ACTION_PROHIBITED);
     assert_eq!(other_account.request("mac it"), "0");
-    drop(service);
+    // A killed service would leave a filled WAL, beside which no token is created.
+    service.signal(libc::SIGTERM);
+    service.wait();
     std::fs::remove_file(directory.path().join("token.db")).expect("remove the token file");
     let service = Service::start(&config);
     let mut other_account = client_under_account(&service, LIGHT_CLIENT_UID);

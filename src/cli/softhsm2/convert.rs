@@ -43,7 +43,6 @@ impl Run for ConvertTokens {
             ));
         }
         strongroom_model::config::become_drop_in();
-        strongroom_store::keep_wal_until_close();
         // Each token holds three descriptors until all are converted.
         strongroom_daemon::serve::raise_open_file_limit();
         let config =
