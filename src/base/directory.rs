@@ -159,23 +159,24 @@ impl PathWalk {
 impl HeldPath {
     /// Holds the name itself, even if it is a link.
     pub fn of_name(path: &Path) -> Result<HeldPath> {
-        match path.file_name().filter(|name| path.as_os_str().as_bytes().ends_with(name.as_bytes())) {
-            Some(name) if geteuid().is_root() => {
-                Ok(HeldPath::below(HeldDirectory::open(parent_directory(path))?, name))
-            }
-            _ => Ok(HeldPath { path: path.to_owned(), directory: None }),
+        if !geteuid().is_root() {
+            return Ok(HeldPath { path: path.to_owned(), directory: None });
         }
+        let name = require_file_name(path)?;
+        Ok(HeldPath::below(HeldDirectory::open(parent_directory(path))?, name))
     }
 
     /// Holds the file to which the path leads. It need not exist.
     pub fn of_target(path: &Path) -> Result<HeldPath> {
-        if geteuid().is_root() && !path.as_os_str().as_bytes().ends_with(b"/") {
-            let Location { directory, name } = locate(path)?;
-            if !directory.is_in_procfs() {
-                return Ok(HeldPath::below(directory, &name));
-            }
+        if !geteuid().is_root() {
+            return Ok(HeldPath {
+                path: real_path(path).unwrap_or_else(|_| path.to_owned()),
+                directory: None,
+            });
         }
-        Ok(HeldPath { path: real_path(path).unwrap_or_else(|_| path.to_owned()), directory: None })
+        require_file_name(path)?;
+        let Location { directory, name } = locate(path)?;
+        Ok(HeldPath::below(directory, &name))
     }
 
     fn below(directory: HeldDirectory, name: &OsStr) -> HeldPath {
@@ -184,7 +185,7 @@ impl HeldPath {
 
     /// Opens the file. Root does not, if it has become a link.
     pub fn open(&self, options: &mut OpenOptions) -> Result<File> {
-        if self.directory.is_some() {
+        if self.directory.as_ref().is_some_and(|directory| !directory.is_in_procfs()) {
             options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
         }
         options.open(&self.path)
@@ -193,6 +194,12 @@ impl HeldPath {
     pub fn as_path(&self) -> &Path {
         &self.path
     }
+}
+
+/// Fails for a path that can only name a directory, such as one that ends in a slash.
+fn require_file_name(path: &Path) -> Result<&OsStr> {
+    let name = path.file_name().filter(|name| path.as_os_str().as_bytes().ends_with(name.as_bytes()));
+    name.ok_or_else(|| Errno::ISDIR.into())
 }
 
 impl Location {

@@ -143,7 +143,8 @@ impl PendingFile {
     /// Starts writing a file. `contents` sets the permissions of a new file; an existing file keeps its owner and
     /// permissions.
     pub fn with_contents(path: &Path, contents: FileSensitivity, is_input: bool) -> io::Result<PendingFile> {
-        let held = HeldPath::of_target(path)?;
+        // A link that leads nowhere is replaced.
+        let held = if path.exists() { HeldPath::of_target(path)? } else { HeldPath::of_name(path)? };
         let is_redirected = path.is_symlink() && path.is_file() && is_standard_output(path);
         if is_redirected && is_input {
             return Err(io::Error::other(

@@ -106,3 +106,14 @@ while exchange(-100, b"out", -100, b"out.link", 2) + exchange(-100, b"backups", 
         done"#,
     );
 }
+
+#[test]
+#[ignore = "needs root"]
+fn as_root_neither_a_slash_nor_a_descriptor_gets_round_the_check() {
+    run_as_root(
+        "plant closed/file file; plant closed directory
+         refused crypto sign web strongroom.toml --out file/; refused audit export --out directory/new/
+         exec 3>out; rm out; plant closed/file 'out (deleted)'
+         strongroom crypto sign web strongroom.toml --out /dev/fd/3; untouched; test -s /dev/fd/3",
+    );
+}
