@@ -250,6 +250,15 @@ impl Connector {
                 std::thread::sleep(RETRY_INTERVAL);
             }
         }
+        // A write to a half-checkpointed file would make the WAL that can complete it useless.
+        if let Some(other) = hard_links::find_lost_name(&self.resolved_path)
+            && let Some(file) = self.inspect()?
+            && file.try_lock()
+            && self.is_wal_empty()
+            && leftover_wal::is_unsound_alone(&file, &self.config)
+        {
+            return Err(hard_links::build_filled_wal_error(&self.resolved_path, &other).into());
+        }
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 //! file. Under any other name, the file counts as complete only while the recorded name's WAL is empty:
 //!
 //! * If a killed process has left that WAL filled, it is applied first.
+//! * If it is out of reach, the file is verified first, because a checkpoint may have been interrupted.
 //! * If processes are using it, a program reads the file alone, without locks, and cannot write. It notices their
 //!   checkpoints by the file's modification time.
 
@@ -27,12 +28,21 @@ use strongroom_base::time::since_epoch;
 /// The path, without symbolic links, under which the file was last opened for writing while it had several links.
 const NAME_ATTRIBUTE: &str = "user.strongroom.name";
 
-/// Returns the recorded name, unless it no longer leads to this file, as in a copy that has kept the attribute.
-fn read_recorded_name(token: &Path) -> Option<PathBuf> {
+fn read_attribute(token: &Path) -> Option<PathBuf> {
     let mut value = [0; libc::PATH_MAX as usize];
     let length = lgetxattr(token, NAME_ATTRIBUTE, &mut value[..]).ok()?;
-    let name = Path::new(OsStr::from_bytes(&value[..length]));
-    (is_same_file(name, token) && real_path(name).is_ok_and(|real| real == name)).then(|| name.to_owned())
+    Some(OsStr::from_bytes(&value[..length]).into())
+}
+
+/// Returns the recorded name, unless it no longer leads to this file, as in a copy that has kept the attribute.
+fn read_recorded_name(token: &Path) -> Option<PathBuf> {
+    read_attribute(token)
+        .filter(|name| is_same_file(name, token) && real_path(name).is_ok_and(|real| real == *name))
+}
+
+/// Returns the recorded name of a file with several links, if that name is gone or out of reach, and its WAL with it.
+pub(crate) fn find_lost_name(token: &Path) -> Option<PathBuf> {
+    (count_links(token) > 1 && read_recorded_name(token).is_none()).then(|| read_attribute(token)).flatten()
 }
 
 fn is_same_file(one: &Path, other: &Path) -> bool {
@@ -74,8 +84,8 @@ pub(crate) fn record_name(token: &Path, connection: &Connection) -> Result<()> {
 
 pub(crate) fn build_filled_wal_error(token: &Path, other: &Path) -> Error {
     let reason = format!(
-        "{} is a hard link to {other}, and may lack changes that are in {other}{WAL_SUFFIX}: open the token under that \
-         name first, and do not delete that file",
+        "{} was last written through its hard link {other}, and may lack changes that are in {other}{WAL_SUFFIX}: open the token under that \
+         name first, or where that directory is now, and do not delete that file",
         token.display(),
         other = other.display()
     );

@@ -77,6 +77,15 @@ pub(crate) fn try_apply(file: &InspectedFile<'_>, config: &SlotConfig) -> bool {
     })
 }
 
+/// Returns whether the token file opens without a WAL, but fails verification.
+pub(crate) fn is_unsound_alone(file: &InspectedFile<'_>, config: &SlotConfig) -> bool {
+    let is_sound = || {
+        let connection = connection::open_without_locks(file.path, false)?;
+        TokenView::open(&connection, &key_slot::unseal(&connection, config)?)?.is_sound()
+    };
+    without_error_logging(is_sound) == Ok(false)
+}
+
 /// Returns whether the WAL certainly continues the token file. This needs no key. No connection of this process may have
 /// the file open.
 pub(crate) fn is_known_to_continue(token: &Path) -> bool {

@@ -92,26 +92,47 @@ fn service_checkpoints_each_write_and_is_never_read_only() {
     assert_eq!(fixture.wal_length(), 0);
 }
 
-#[test]
-fn second_name_continues_after_a_kill_at_any_step_under_the_first() {
+/// Kills a command under the name `copies/token.db` at each of its steps, and calls `afterwards`.
+fn kill_at_each_step(mut afterwards: impl FnMut(&mut TokenFixture)) {
     let mut fixture = TokenFixture::new();
     let other_name = add_link(&fixture);
     let library = steps::build_fault_injection_library(fixture.folder.path());
     for step in 1.. {
-        let mut command =
-            fixture.build_cli_command(&fixture.config, &["key", "create", &format!("key-{step}")]);
+        let mut command = fixture.build_cli_command(&other_name, &["key", "create", &format!("key-{step}")]);
         command.user_password(pkcs11_tests::PIN).env("LD_PRELOAD", &library);
         command.env("STEPS_FOLDER", fixture.folder.path()).env("STEPS_MODE", "kill");
         let status = command.env("STEPS_AT", step.to_string()).run().status;
-        let mut second = fixture.start_program(&other_name);
-        fixture.create_object(&mut second);
-        second.finish();
+        afterwards(&mut fixture);
+        let mut program = fixture.start_program(&fixture.config);
+        fixture.create_object(&mut program);
+        program.finish();
         fixture.assert_token_intact();
         if status.signal().is_none() {
             assert!(status.success() && step > 20, "{status} at step {step}");
             break;
         }
     }
+}
+
+#[test]
+fn one_name_continues_after_a_kill_at_any_step_under_another() {
+    kill_at_each_step(|_| ());
+}
+
+#[test]
+fn half_checkpointed_file_is_refused_while_its_wal_is_out_of_reach() {
+    let mut refusals = 0;
+    kill_at_each_step(|fixture| {
+        std::fs::rename(fixture.path("copies"), fixture.path("moved")).expect("rename");
+        let (succeeded, words) =
+            run_and_capture(&mut fixture.build_cli_command(&fixture.config, &["verify"]));
+        assert!(succeeded || !words.contains("FAULT"), "{words}");
+        refusals += usize::from(words.contains("last written through its hard link"));
+        std::fs::rename(fixture.path("moved"), fixture.path("copies")).expect("rename");
+        // `verify` may have recorded its own name. This applies the WAL under the other.
+        run_and_capture(&mut fixture.build_cli_command(&fixture.path("elsewhere/config.toml"), &["verify"]));
+    });
+    assert!(refusals > 0);
 }
 
 /// A file that had one link for a while has kept its recorded name, although its writer has filled the WAL.
