@@ -276,6 +276,14 @@ pub(crate) fn resolve(
     let wal = sidecar_path(token, WAL_SUFFIX);
     match (remedy, evidence) {
         (WalRemedy::SetAside, _) => {
+            let alone = connection::open_without_locks(token, false)?;
+            if without_error_logging(|| key_slot::unseal(&alone, config)).is_err() {
+                return Err(Error::FunctionFailed.because(format_args!(
+                    "the seal key belongs to the WAL, and would not open {} without it: copy that file from the same \
+                     source too, or put its own seal key back",
+                    token.display()
+                )));
+            }
             let kept = choose_unused_name(&wal);
             let moved = fs::rename(&wal, &kept).and_then(|()| sync_parent_directory(&kept));
             moved.map(|()| Some(kept)).map_err(|error| io_error(&wal, &error))

@@ -254,6 +254,7 @@ fn foreign_wal_is_refused_although_its_seal_key_came_with_it() {
             fs::write(seal, key).unwrap();
             let (_, reason) = with_quiet_reason(|| Store::open(&site.config).map(drop)).unwrap_err();
             assert!(reason.contains("belongs to another state"), "{reason}");
+            assert!(site.resolve(WalRemedy::SetAside).is_err());
             assert!(site.read() == Files { token: token.clone(), wal });
         }
     }
