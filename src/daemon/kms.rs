@@ -37,7 +37,10 @@ impl ProxySetup {
         let ProxySetup { config, slot, tls, memory, proxy_users } = self;
         service_log::start_service_log();
         strongroom_store::become_service();
-        let accounts = log_in_accounts(&slot, proxy_users, &config.allowed)?;
+        // Leak the `ApplicationHost` deliberately, because worker threads use it until the process exits.
+        let host: &'static ApplicationHost = Box::leak(Box::new(ApplicationHost::new(vec![slot.clone()])?));
+        undumpable::spawn_deleted_wal_watcher(host.tokens());
+        let accounts = log_in_accounts(host, &slot, proxy_users, &config.allowed)?;
         for rule in
             config.allowed.iter().filter(|rule| accounts.iter().all(|one| one.has_key_for(rule) == Ok(false)))
         {
@@ -59,18 +62,17 @@ impl ProxySetup {
         config.metrics.map(|address| metrics_endpoint::serve(address, Arc::clone(&proxy))).transpose()?;
         let served = serve(proxy, config.address);
         cluster_sync().stop();
+        crate::serve::checkpoint_before_exit(host.tokens());
         served
     }
 }
 
 fn log_in_accounts(
+    host: &'static ApplicationHost,
     slot: &SlotConfig,
     proxy_users: Vec<(String, Box<dyn LoginPasswordSource>)>,
     allowed: &[KmsAccessRule],
 ) -> Result<Vec<XksAccount>, Failure> {
-    // Leak the `ApplicationHost` deliberately, because worker threads use it until the process exits.
-    let host: &'static ApplicationHost = Box::leak(Box::new(ApplicationHost::new(vec![slot.clone()])?));
-    undumpable::spawn_deleted_wal_watcher(host.tokens());
     let mut accounts = Vec::new();
     for (user, password) in proxy_users {
         let account = XksAccount::new(host, slot.id, user, password, allowed.to_vec())?;

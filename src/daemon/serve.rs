@@ -11,13 +11,14 @@ use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Error, without_error_logging};
 use strongroom_managed::daemon::{Daemon, FailureCallback, host_connection_hook};
 use strongroom_model::config::Config;
 use strongroom_protocol::admin::report::{CommandResult, Failure, Output, failure};
 use strongroom_server::listeners::{self, build_runtime};
 use strongroom_server::{Server, account, isolation, network, socket, undumpable};
 use strongroom_store::sync_time::{read_lease_start, revoke_lease};
+use strongroom_token::Token;
 use strongroom_token::replica::majority::{QuorumReachability, quorum_reachability};
 use strongroom_token::replica::sync::cluster_sync;
 use tokio::sync::mpsc;
@@ -174,6 +175,13 @@ fn spawn_listener(
     });
 }
 
+/// Leaves each token file complete by itself. The tokens are never closed, because other threads use them until the end.
+pub(crate) fn checkpoint_before_exit(tokens: &[Token]) {
+    for token in tokens.iter().filter(|token| token.file_exists()) {
+        let _ = without_error_logging(|| token.store()).inspect(|store| store.checkpoint_before_exit());
+    }
+}
+
 /// Waits for a signal or a failure, and then stops the service.
 pub fn serve(
     server: &Server,
@@ -190,6 +198,7 @@ pub fn serve(
     server.stop();
     daemons.into_iter().for_each(Daemon::stop);
     cluster_sync().stop();
+    checkpoint_before_exit(server.tokens());
     match ended {
         Ok(()) => Ok(Output::silent()),
         Err(error) => Err(failure!("The service cannot continue: {error}.")

@@ -31,7 +31,8 @@ const CHECKPOINTED_WRITES_PER_RUN: u32 = 8;
 
 static KEEPS_WAL: AtomicBool = AtomicBool::new(false);
 
-/// Stops this process from emptying the WAL after ordinary writes. It must close its tokens before it exits.
+/// Stops this process from emptying the WAL after ordinary writes. Before it exits, it must close its tokens, or call
+/// [`Store::checkpoint_before_exit`].
 pub fn keep_wal_until_close() {
     KEEPS_WAL.store(true, Ordering::Relaxed);
 }
@@ -138,6 +139,16 @@ impl Store {
         {
             let _ = self.clear_backlog(&mut writer.connection, wait);
         }
+    }
+
+    /// Empties the WAL if that needs no waiting, for a process that exits without dropping this store.
+    pub fn checkpoint_before_exit(&self) {
+        {
+            let _gate = FORK_LOCK.read();
+            let mut state = locked(&self.checkpoints);
+            state.backlog = state.backlog.max(WalBacklog::Commits);
+        }
+        self.purge_deleted_data(Duration::ZERO);
     }
 
     /// Empties the WAL after this store's last write. SQLite would leave that to the other programs that have the token

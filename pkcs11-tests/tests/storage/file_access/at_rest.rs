@@ -45,12 +45,16 @@ fn run_of_writes_keeps_the_wal_until_its_program_finalises() {
 }
 
 #[test]
-fn service_keeps_the_wal() {
+fn service_keeps_the_wal_until_it_is_stopped() {
     let mut fixture = TokenFixture::new();
     let service = Service::start(&fixture.config);
     let mut client = fixture.start_program(&service.client);
     fixture.create_object(&mut client);
     assert_ne!(fixture.wal_length(), 0);
+    service.signal(libc::SIGTERM);
+    service.wait();
+    assert_eq!(fixture.wal_length(), 0);
+    fixture.assert_file_alone_has_all_objects();
 }
 
 /// A copy that replaces only the token file leaves the WAL of the former one.
