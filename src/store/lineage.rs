@@ -5,7 +5,7 @@
 //! against file tools, and the state digest against tampering. It never shows that a WAL is foreign, because older
 //! builds do not maintain it.
 
-use super::connection::{read_meta, sql_error};
+use super::connection::sql_error;
 use super::vfs;
 use rusqlite::Connection;
 use strongroom_base::error::Result;
@@ -20,15 +20,18 @@ struct FileVersion {
 }
 
 impl FileVersion {
-    const LENGTH: usize = 24;
-
-    fn parse(bytes: &[u8; FileVersion::LENGTH]) -> Option<FileVersion> {
-        let (commits, state) = bytes.split_first_chunk()?;
-        Some(FileVersion { commits: u64::from_le_bytes(*commits), state: state.try_into().ok()? })
+    /// Returns the version at the start of `bytes`, and the rest.
+    fn split(bytes: &[u8]) -> Option<(FileVersion, &[u8])> {
+        let (commits, rest) = bytes.split_first_chunk()?;
+        let (state, rest) = rest.split_first_chunk()?;
+        Some((FileVersion { commits: u64::from_le_bytes(*commits), state: *state }, rest))
     }
 
-    fn to_bytes(self) -> Vec<u8> {
-        [&self.commits.to_le_bytes()[..], &self.state].concat()
+    fn to_bytes(self) -> [u8; 24] {
+        let mut bytes = [0; 24];
+        bytes[..8].copy_from_slice(&self.commits.to_le_bytes());
+        bytes[8..].copy_from_slice(&self.state);
+        bytes
     }
 }
 
@@ -41,17 +44,22 @@ struct Lineage {
 
 impl Lineage {
     fn read(connection: &Connection) -> Result<Lineage> {
-        let state = read_state_tag(connection)?;
-        let row = read_meta(connection, "lineage")?.unwrap_or_default();
-        let mut versions = row.as_chunks().0.iter().filter_map(FileVersion::parse);
-        let recorded = versions.next().unwrap_or_default();
-        let base = versions.next().filter(|_| recorded.state == state);
-        Ok(Lineage { current: FileVersion { state, ..recorded }, base })
+        // Every commit pays for this and for `LineageUpdate::write`, so each is one statement.
+        let query = "SELECT (SELECT value FROM meta WHERE name = 'state'), (SELECT value FROM meta WHERE name = 'lineage')";
+        let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
+        let rows = statement.query_row([], |row| {
+            let (state, lineage) = (row.get_ref(0)?.as_blob(), row.get_ref(1)?.as_blob());
+            Ok(Lineage::parse(state.unwrap_or_default(), lineage.unwrap_or_default()))
+        });
+        rows.map_err(sql_error)
     }
-}
 
-fn read_state_tag(connection: &Connection) -> Result<[u8; 16]> {
-    Ok(read_meta(connection, "state")?.and_then(|row| row.last_chunk().copied()).unwrap_or_default())
+    fn parse(state_row: &[u8], row: &[u8]) -> Lineage {
+        let state = state_row.last_chunk().copied().unwrap_or_default();
+        let (recorded, rest) = FileVersion::split(row).unwrap_or_default();
+        let base = FileVersion::split(rest).map(|(base, _)| base).filter(|_| recorded.state == state);
+        Lineage { current: FileVersion { state, ..recorded }, base }
+    }
 }
 
 /// Returns whether the row shows that the WAL begins or ends at the state of the token file. `alone` reads the token
@@ -83,14 +91,15 @@ impl LineageUpdate {
     }
 
     pub(crate) fn write(&self, connection: &Connection) -> Result<()> {
-        let commits = self.before.current.commits.wrapping_add(1);
-        let mut row = FileVersion { commits, state: read_state_tag(connection)? }.to_bytes();
-        row.extend(self.before.base.iter().flat_map(|base| base.to_bytes()));
-        let query =
-            "INSERT INTO meta (name, value) VALUES ('lineage', ?1) ON CONFLICT DO UPDATE SET value = ?1";
+        let commits = self.before.current.commits.wrapping_add(1).to_le_bytes();
+        let base = self.before.base.map(FileVersion::to_bytes);
+        let base = base.as_ref().map_or(&[][..], |base| base);
+        let query = "INSERT INTO meta (name, value) VALUES ('lineage', CAST(?1 || \
+                     coalesce((SELECT substr(value, -16) FROM meta WHERE name = 'state'), zeroblob(16)) || ?2 AS BLOB)) \
+                     ON CONFLICT DO UPDATE SET value = excluded.value";
         connection
             .prepare_cached(query)
-            .and_then(|mut insert| insert.execute([row]))
+            .and_then(|mut insert| insert.execute((commits, base)))
             .map(drop)
             .map_err(sql_error)
     }

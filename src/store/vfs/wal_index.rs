@@ -16,7 +16,11 @@ impl WalIndexHeader {
     /// The connection must have read the file in WAL mode, and its descriptors must still hold their locks. Otherwise
     /// the header may not be that of the other processes.
     pub(crate) fn read(connection: &Connection) -> Option<WalIndexHeader> {
-        read_first_words(connection).map(WalIndexHeader)
+        let mut header = [0; 24];
+        for (copy, word) in header.iter_mut().zip(map_first_words(connection)?) {
+            *copy = word.load(Ordering::Acquire);
+        }
+        Some(WalIndexHeader(header))
     }
 }
 
@@ -26,21 +30,18 @@ pub(crate) fn is_wal_checkpointed(connection: &Connection) -> bool {
     const FRAMES: usize = 4;
     const CHECKPOINTED_FRAMES: usize = 24;
     database_file(connection).is_some_and(|file| shared_wal::has_wal_index(file.addr()))
-        && read_first_words::<{ CHECKPOINTED_FRAMES + 1 }>(connection)
-            .is_some_and(|words| words[FRAMES] == words[CHECKPOINTED_FRAMES])
+        && map_first_words(connection).is_some_and(|words| {
+            words[FRAMES].load(Ordering::Acquire) == words[CHECKPOINTED_FRAMES].load(Ordering::Acquire)
+        })
 }
 
-fn read_first_words<const COUNT: usize>(connection: &Connection) -> Option<[u32; COUNT]> {
+/// Returns both copies of the header, and the word after them.
+fn map_first_words(connection: &Connection) -> Option<&[AtomicU32; 25]> {
     let (map, mut block) = (IO_METHODS.get()?.0.xShmMap?, std::ptr::null_mut());
     // SAFETY: the file is open. SQLite returns a page-aligned mapping of `BLOCK_SIZE` bytes, which stays until the
-    // connection closes, and callers ask for far fewer. Others write to it, so it is read only through atomics.
-    let words = unsafe {
+    // connection closes. Others write to it, so it is read only through atomics.
+    unsafe {
         let is_mapped = map(database_file(connection)?, 0, BLOCK_SIZE, 0, &raw mut block) == ffi::SQLITE_OK;
-        block.cast::<[AtomicU32; COUNT]>().as_ref().filter(|_| is_mapped)?
-    };
-    let mut copies = [0; COUNT];
-    for (copy, word) in copies.iter_mut().zip(words) {
-        *copy = word.load(Ordering::Acquire);
+        block.cast::<[AtomicU32; 25]>().as_ref().filter(|_| is_mapped)
     }
-    Some(copies)
 }
