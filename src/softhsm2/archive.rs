@@ -1,4 +1,4 @@
-//! The directory that keeps SoftHSM2's files after a conversion. It lies beside a directory that others can often write,
+//! The directory that keeps SoftHSM2's files after a conversion. It is stored beside a directory that others can often write,
 //! so it is checked when it is opened, and filled through its descriptor.
 
 use crate::directory::OLD_TOKEN_FILE;

@@ -50,7 +50,7 @@ fn find_slots(config: &DropInConfig) -> std::result::Result<Vec<SlotConfig>, Fai
         place_slot(&config.slot, slot_number(&serial), directory, Some(serial))
     };
     let mut slots: Vec<_> = found.ours.iter().map(place).collect();
-    skip_broken_twins(&mut slots);
+    skip_broken_duplicates(&mut slots);
     slots.push(build_spare(&config.slot, &config.token_directory, &Vec::from_iter(&slots)));
     slots.sort_by_key(|slot| slot.id);
     if let Some([one, other]) = slots.array_windows().find(|[one, other]| one.id == other.id) {
@@ -63,7 +63,7 @@ fn find_slots(config: &DropInConfig) -> std::result::Result<Vec<SlotConfig>, Fai
 }
 
 /// Of the tokens that share a slot number, leaves out those that cannot be opened. Others are never opened here.
-fn skip_broken_twins(slots: &mut Vec<SlotConfig>) {
+fn skip_broken_duplicates(slots: &mut Vec<SlotConfig>) {
     let mut numbers: Vec<_> = slots.iter().map(|slot| slot.id).collect();
     numbers.sort_unstable();
     let shared: Vec<_> =
