@@ -358,7 +358,7 @@ class Directories(Case):
         self.ours.configure("strongroom.audit_logins = false")
         files = f"stat --format '%n %s %y %z' {token} {token}/*"
         before = self.sh(files)
-        self.sh(f"for _ in 1 2 3; do ({SIGN}) & done; wait -n; wait -n; wait -n")
+        self.sh(f'for _ in 1 2 3; do ({SIGN}) & signers+=" $!"; done; for signer in $signers; do wait $signer; done')
         with self.ours.running_program():
             self.sh(SIGN)
         self.assertEqual(self.sh(files), before)
