@@ -177,7 +177,7 @@ fn spawn_listener(
 
 /// Leaves each token file complete by itself. The tokens are never closed, because other threads use them until the end.
 pub(crate) fn checkpoint_before_exit(tokens: &[Token]) {
-    for token in tokens.iter().filter(|token| token.file_exists()) {
+    for token in tokens.iter().filter(|token| token.is_file_open()) {
         let _ = without_error_logging(|| token.store()).inspect(|store| store.checkpoint_before_exit());
     }
 }
