@@ -261,7 +261,7 @@ pub(crate) enum CheckpointFailure {
 /// cached pages when they see that the WAL was restarted.
 ///
 /// `wait` is how long to wait for active readers, which still need the WAL.
-pub(crate) fn try_truncate_wal(
+pub(crate) fn truncate_wal(
     connection: &mut Connection,
     wait: Duration,
 ) -> std::result::Result<(), CheckpointFailure> {
@@ -293,9 +293,4 @@ fn attempt_truncation(
         (true, 0) => Err(CheckpointFailure::InUse),
         (true, _) => Err(CheckpointFailure::OlderReader),
     }
-}
-
-/// Like [`try_truncate_wal`]. Returns whether the WAL is now empty.
-pub(crate) fn truncate_wal(connection: &mut Connection, wait: Duration) -> bool {
-    try_truncate_wal(connection, wait).is_ok()
 }

@@ -2,7 +2,7 @@
 
 use super::connection::{
     CONNECTION_FLAGS, CheckpointFailure, OpenError, build_sqlite_uri, io_error, is_wal_unavailable,
-    open_for_writing, open_with_vfs, open_without_locks, sql_error, try_truncate_wal, wait_for_writer,
+    open_for_writing, open_with_vfs, open_without_locks, sql_error, truncate_wal, wait_for_writer,
 };
 use super::inspection::{InspectedFile, exclude_inspections};
 use super::leftover_wal::{self, WalRemedy, WalState};
@@ -462,7 +462,7 @@ impl Connector {
         if self.has_several_links() {
             hard_links::empty_wal(&self.resolved_path, connection, wait)
         } else {
-            try_truncate_wal(connection, wait)
+            truncate_wal(connection, wait)
         }
     }
 

@@ -37,7 +37,7 @@ fn read_attribute(token: &Path) -> Option<PathBuf> {
 /// Returns the recorded name, unless it no longer leads to this file, as in a copy that has kept the attribute.
 fn read_recorded_name(token: &Path) -> Option<PathBuf> {
     read_attribute(token)
-        .filter(|name| is_same_file(name, token) && real_path(name).is_ok_and(|real| real == *name))
+        .filter(|name| has_same_inode(name, token) && real_path(name).is_ok_and(|real| real == *name))
 }
 
 /// Returns the recorded name of a file with several links, if that name is gone or out of reach, and its WAL with it.
@@ -45,12 +45,12 @@ pub(crate) fn find_lost_name(token: &Path) -> Option<PathBuf> {
     (count_links(token) > 1 && read_recorded_name(token).is_none()).then(|| read_attribute(token)).flatten()
 }
 
-fn is_same_file(one: &Path, other: &Path) -> bool {
+fn has_same_inode(one: &Path, other: &Path) -> bool {
     one == other || file_id(one).is_ok_and(|one| file_id(other).is_ok_and(|other| one == other))
 }
 
 fn has_same_wal(one: &Path, other: &Path) -> bool {
-    is_same_file(&sidecar_path(one, WAL_SUFFIX), &sidecar_path(other, WAL_SUFFIX))
+    has_same_inode(&sidecar_path(one, WAL_SUFFIX), &sidecar_path(other, WAL_SUFFIX))
 }
 
 /// Returns another name of the file whose WAL may hold commits that the file lacks.
@@ -101,7 +101,7 @@ pub(crate) fn empty_wal(
     // The file may have got its second link since it was opened.
     let _ = record_name(token, connection);
     if !is_wal_empty(token) {
-        connection::try_truncate_wal(connection, wait)?;
+        connection::truncate_wal(connection, wait)?;
         make_next_change_detectable(token);
     }
     Ok(())

@@ -315,8 +315,7 @@ fn choose_unused_name(path: &Path) -> PathBuf {
 fn apply(token: &Path) -> Result<()> {
     let mut connection = connection::open_for_writing(token, true)?;
     connection.pragma_query_value(None, "schema_version", |_| Ok(())).map_err(sql_error)?;
-    if connection::truncate_wal(&mut connection, Duration::ZERO) {
-        return Ok(());
-    }
-    Err(Error::FunctionFailed.because("the WAL cannot be written to the token file: check the free space"))
+    connection::truncate_wal(&mut connection, Duration::ZERO).map_err(|_| {
+        Error::FunctionFailed.because("the WAL cannot be written to the token file: check the free space")
+    })
 }

@@ -106,7 +106,7 @@ impl Store {
         let copied = fs::File::open(&log)
             .and_then(|wal| Draft::copy_of(&wal, self.connector.resolved_path())?.replace(&name))
             .inspect_err(|error| log::warn!("{}: {error}", name.display()));
-        if truncate_wal(connection, wait) && copied.is_ok() {
+        if truncate_wal(connection, wait).is_ok() && copied.is_ok() {
             let _ = fs::remove_file(&name);
         }
     }

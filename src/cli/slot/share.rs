@@ -124,6 +124,7 @@ pub(crate) fn share_token_with_group(context: &mut Context, group: &str) -> Comm
             backups => share_directory(&backups?, |name| name.ends_with(BACKUP_EXTENSION), changes),
         }
     };
+    // The first pass only checks. It keeps no file open, because there may be more backups than descriptors.
     visit(&mut |_| Ok(())).or_else(|error| match error.kind() {
         ErrorKind::PermissionDenied => Ok(()),
         _ => Err(failure!("{error}; nothing was changed.")),
