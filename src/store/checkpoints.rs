@@ -143,12 +143,23 @@ impl Store {
 
     /// Empties the WAL if that needs no waiting, for a process that exits without dropping this store.
     pub fn checkpoint_before_exit(&self) {
-        {
-            let _gate = FORK_LOCK.read();
-            let mut state = locked(&self.checkpoints);
-            state.backlog = state.backlog.max(WalBacklog::Commits);
+        self.checkpoint_if_wal_unlinked();
+        let _gate = FORK_LOCK.read();
+        let Some(mut slot) = self.writer.try_lock().filter(|_| !self.connector.is_wal_empty()) else {
+            return;
+        };
+        match slot.as_mut() {
+            Some(writer) if writer.connection.is_autocommit() => {
+                let _ = self.connector.empty_wal(&mut writer.connection, Duration::ZERO);
+            }
+            Some(_) => {}
+            // Other programs have filled the WAL.
+            None => {
+                if let Ok(mut connection) = self.connector.writer() {
+                    let _ = self.connector.empty_wal(&mut connection, Duration::ZERO);
+                }
+            }
         }
-        self.purge_deleted_data(Duration::ZERO);
     }
 
     /// Empties the WAL after this store's last write. SQLite would leave that to the other programs that have the token

@@ -57,6 +57,20 @@ fn service_keeps_the_wal_until_it_is_stopped() {
     fixture.assert_file_alone_has_all_objects();
 }
 
+#[test]
+fn stopped_service_empties_a_wal_that_another_program_has_filled() {
+    let mut fixture = TokenFixture::new();
+    let service = Service::start(&fixture.config);
+    fixture.build_cli_command(&service.client, &["status"]).expect_success();
+    let mut program = fixture.start_program(&fixture.config);
+    fixture.fill_wal(&mut program);
+    program.kill();
+    service.signal(libc::SIGTERM);
+    service.wait();
+    assert_eq!(fixture.wal_length(), 0);
+    fixture.assert_file_alone_has_all_objects();
+}
+
 /// A copy that replaces only the token file leaves the WAL of the former one.
 #[test]
 fn foreign_wal_is_refused_with_a_command_that_helps() {
