@@ -257,7 +257,7 @@ impl Connector {
             && self.is_wal_empty()
             && leftover_wal::is_unsound_alone(&file, &self.config)
         {
-            return Err(hard_links::build_filled_wal_error(&self.resolved_path, &other).into());
+            return Err(hard_links::build_lost_name_error(&self.resolved_path, &other).into());
         }
         Ok(())
     }

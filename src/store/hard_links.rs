@@ -85,9 +85,20 @@ pub(crate) fn record_name(token: &Path, connection: &Connection) -> Result<()> {
 pub(crate) fn build_filled_wal_error(token: &Path, other: &Path) -> Error {
     let reason = format!(
         "{} was last written through its hard link {other}, and may lack changes that are in {other}{WAL_SUFFIX}: open the token under that \
-         name first, or where that directory is now, and do not delete that file",
+         name first, and do not delete that file",
         token.display(),
         other = other.display()
+    );
+    report_setup_error(Error::TokenNotRecognized, reason)
+}
+
+pub(crate) fn build_lost_name_error(token: &Path, lost: &Path) -> Error {
+    let reason = format!(
+        "{} fails verification. It was last written through its hard link {lost}, and may lack changes that are in \
+         {lost}{WAL_SUFFIX}: if that directory still exists anywhere, open the token there first. Otherwise copy this \
+         directory without hard links, and run `strongroom verify` on the copy",
+        token.display(),
+        lost = lost.display()
     );
     report_setup_error(Error::TokenNotRecognized, reason)
 }

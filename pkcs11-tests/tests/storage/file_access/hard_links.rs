@@ -127,7 +127,9 @@ fn half_checkpointed_file_is_refused_while_its_wal_is_out_of_reach() {
         let (succeeded, words) =
             run_and_capture(&mut fixture.build_cli_command(&fixture.config, &["verify"]));
         assert!(succeeded || !words.contains("FAULT"), "{words}");
-        refusals += usize::from(words.contains("last written through its hard link"));
+        let is_refused = words.contains("last written through its hard link");
+        assert!(!is_refused || words.contains("copy this directory without hard links"), "{words}");
+        refusals += usize::from(is_refused);
         std::fs::rename(fixture.path("moved"), fixture.path("copies")).expect("rename");
         // `verify` may have recorded its own name. This applies the WAL under the other.
         run_and_capture(&mut fixture.build_cli_command(&fixture.path("elsewhere/config.toml"), &["verify"]));
