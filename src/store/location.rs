@@ -112,8 +112,8 @@ fn find_location_problem(path: &Path, one_host_only: bool) -> Option<String> {
     let network = network_file_system_of(&directory).filter(|_| !one_host_only)?;
     let option = describe_setting(None, "one_host_only");
     Some(format!(
-        "the token file is on {network}, where programs on two hosts would corrupt it: put it on a local disk; \
-         or, if only this host uses it, set {option}"
+        "the token file is on {network}, where two hosts, or two mounts on one host, would lose keys: put it on a \
+         local disk; or, if all programs use it through one mount of this host, set {option}"
     ))
 }
 

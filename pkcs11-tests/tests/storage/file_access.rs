@@ -358,6 +358,7 @@ fn network_file_system_is_rejected_without_one_host_only() {
     };
     let (succeeded, words) = run("");
     assert!(!succeeded && words.contains("one_host_only = true") && words.contains("local disk"), "{words}");
+    assert!(words.contains("two mounts on one host"), "{words}");
     let (succeeded, words) = run("one_host_only = true");
     assert!(succeeded && words.contains("0 faults"), "{words}");
 }

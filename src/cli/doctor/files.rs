@@ -198,7 +198,7 @@ fn check_file_permissions(check: String, path: &Path) -> Finding {
 /// Reports that `one_host_only` is set. This setting allows the token's file on a shared disk, where access from a
 /// second host would corrupt it.
 fn report_one_host_only(check: String, slot: &SlotConfig) -> Option<Finding> {
-    let found = "one_host_only: no other host may use this file, not even for a moment";
+    let found = "one_host_only: no other host or mount may use this file, not even for a moment";
     slot.one_host_only.then(|| Finding::ok(check, found))
 }
 
