@@ -25,6 +25,7 @@ mod prefetch;
 mod programs;
 mod protocol_versions;
 mod quotas;
+mod recorded_failures;
 mod remote_clients;
 mod remote_commands;
 mod second_factor;
