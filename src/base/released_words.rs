@@ -3,7 +3,7 @@
 
 /// A cause that a message of another process may state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause<'a> {
+pub enum ReleasedPhrase<'a> {
     ClosedKey,
     ApprovalNeeded,
     NoApprovalNeeded,
@@ -15,31 +15,31 @@ pub enum Cause<'a> {
     UnknownSigner(&'a str),
 }
 
-impl Cause<'_> {
+impl ReleasedPhrase<'_> {
     pub const fn words(self) -> &'static str {
         match self {
-            Cause::ClosedKey => "the key is closed",
-            Cause::ApprovalNeeded => "this needs approval",
-            Cause::NoApprovalNeeded => "this needs no approval, so it cannot be requested",
-            Cause::DiskFull => "the disk is full",
-            Cause::UnopenedFile => "unable to open database file",
-            Cause::WeakRsaKey => "weak_rsa_keys",
-            Cause::UnknownSigner(_) => "who is not a member of this cluster",
+            ReleasedPhrase::ClosedKey => "the key is closed",
+            ReleasedPhrase::ApprovalNeeded => "this needs approval",
+            ReleasedPhrase::NoApprovalNeeded => "this needs no approval, so it cannot be requested",
+            ReleasedPhrase::DiskFull => "the disk is full",
+            ReleasedPhrase::UnopenedFile => "unable to open database file",
+            ReleasedPhrase::WeakRsaKey => "weak_rsa_keys",
+            ReleasedPhrase::UnknownSigner(_) => "who is not a member of this cluster",
         }
     }
 
     pub fn is_stated_by(self, message: &str) -> bool {
         let words = self.words();
         match self {
-            Cause::ClosedKey | Cause::DiskFull => message.starts_with(words),
-            Cause::ApprovalNeeded | Cause::NoApprovalNeeded => message
+            ReleasedPhrase::ClosedKey | ReleasedPhrase::DiskFull => message.starts_with(words),
+            ReleasedPhrase::ApprovalNeeded | ReleasedPhrase::NoApprovalNeeded => message
                 .strip_prefix("CKR_ACTION_PROHIBITED: ")
                 .is_some_and(|reason| reason.starts_with(words)),
-            Cause::UnopenedFile => [words, "Too many open files", "File name too long"]
+            ReleasedPhrase::UnopenedFile => [words, "Too many open files", "File name too long"]
                 .iter()
                 .any(|words| message.contains(words)),
-            Cause::WeakRsaKey => message.contains(words),
-            Cause::UnknownSigner(id) => message.contains(&format!("signed by {id}, {words}")),
+            ReleasedPhrase::WeakRsaKey => message.contains(words),
+            ReleasedPhrase::UnknownSigner(id) => message.contains(&format!("signed by {id}, {words}")),
         }
     }
 }

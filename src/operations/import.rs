@@ -21,7 +21,7 @@ use strongroom_base::error::Error;
 use strongroom_base::format::format_names;
 use strongroom_base::hint::hint;
 use strongroom_base::notices::has_logged;
-use strongroom_base::released_words::Cause;
+use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_crypto::pkcs8::PrivateKey;
@@ -358,7 +358,7 @@ fn already_exists_error(label: &str) -> Failure {
 
 /// Converts an error from creating the imported objects, and adds advice if the token rejected a weak RSA key.
 fn map_object_creation_error(error: Error) -> ImportError {
-    if !has_logged(|message| Cause::WeakRsaKey.is_stated_by(message)) {
+    if !has_logged(|message| ReleasedPhrase::WeakRsaKey.is_stated_by(message)) {
         return error.into();
     }
     let option = AllowSwitch::WeakRsaKeys.name();

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::io::{self, Read};
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
-use strongroom_base::released_words::Cause;
+use strongroom_base::released_words::ReleasedPhrase;
 
 /// The version byte of this protocol. p11-kit's protocol uses much lower values.
 pub const VERSION: u8 = 0x81;
@@ -20,7 +20,7 @@ const FUTURE_VERSIONS: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
 /// Returns whether this reason says that a key is not open at the host that gave it. `is_flagged` is the response's field
 /// for that, which hosts of release 0.4.0 lack.
 pub fn is_closed_key_reason(is_flagged: bool, error: Error, reason: &str) -> bool {
-    error == Error::KeyFunctionNotPermitted && (is_flagged || Cause::ClosedKey.is_stated_by(reason))
+    error == Error::KeyFunctionNotPermitted && (is_flagged || ReleasedPhrase::ClosedKey.is_stated_by(reason))
 }
 
 /// The first byte of a request to log a user out of all programs. The user's name follows. The response is the number

@@ -11,7 +11,7 @@ use super::host_status::HostStatus;
 use super::replica::Replica;
 use super::versions;
 use strongroom_base::error::Result;
-use strongroom_base::released_words::Cause;
+use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_token::Member;
 
 /// Returns the names of the other members that do not recognise this host. `statuses` are the members' statuses from
@@ -25,7 +25,7 @@ pub(crate) fn members_rejecting_host(host: &Replica<'_>, statuses: &[KeyValue]) 
     };
     let (id, is_self_signed) = (me.to_string(), host.etcd.record_signers.get(&me) == Some(&me));
     let rejects_host = |status: &HostStatus| match status.members.is_empty() {
-        true => is_self_signed && Cause::UnknownSigner(&id).is_stated_by(&status.last_error),
+        true => is_self_signed && ReleasedPhrase::UnknownSigner(&id).is_stated_by(&status.last_error),
         false => status.revision >= recorded && !status.members.contains(&id),
     };
     let is_rejecting = |member: &Member| {

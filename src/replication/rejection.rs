@@ -1,7 +1,7 @@
 //! Why a host does not accept a value from etcd.
 
 use std::fmt;
-use strongroom_base::released_words::Cause;
+use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_model::Id;
 
 /// The reason why a value from etcd is rejected.
@@ -27,7 +27,7 @@ impl fmt::Display for ValueRejection {
         match self {
             ValueRejection::Invalid(reason) => write!(f, "{reason}"),
             ValueRejection::UnknownSigner(id) => {
-                write!(f, "signed by {id}, {}", Cause::UnknownSigner(&id.to_string()).words())
+                write!(f, "signed by {id}, {}", ReleasedPhrase::UnknownSigner(&id.to_string()).words())
             }
             ValueRejection::RemovedSigner(id) => {
                 write!(f, "signed by {id}, who was removed from this cluster")

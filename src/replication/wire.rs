@@ -348,7 +348,7 @@ pub(crate) fn unpack_record_with_batch_result(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use strongroom_base::released_words::Cause;
+    use strongroom_base::released_words::ReleasedPhrase;
     use strongroom_model::config::SlotConfig;
     use strongroom_store::{BodyKey, RecordHeader};
 
@@ -406,7 +406,7 @@ mod tests {
         assert_eq!(take(&key, &strange), Err(ValueRejection::UnknownSigner(unknown_signer.id)));
         let (signer, message) =
             (unknown_signer.id.to_string(), take(&key, &strange).unwrap_err().to_string());
-        assert!(Cause::UnknownSigner(&signer).is_stated_by(&message));
+        assert!(ReleasedPhrase::UnknownSigner(&signer).is_stated_by(&message));
         let later = encrypt_and_sign(&store, &member, &key, &[&[9], &whole.encode()[..]].concat()).unwrap();
         assert_eq!(take(&key, &later), Err(ValueRejection::NewerFormat));
         let directory = tempfile::tempdir().unwrap();

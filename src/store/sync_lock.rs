@@ -17,11 +17,11 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, Result};
-use strongroom_base::released_words::Cause;
+use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_base::time::since_epoch;
 
 /// The value of [`ReplicationStatus::last_error`] while the token's disk has no space.
-pub const DISK_FULL_ERROR: &str = Cause::DiskFull.words();
+pub const DISK_FULL_ERROR: &str = ReleasedPhrase::DiskFull.words();
 
 /// The status of the process that replicates the token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 use strongroom_base::hint::hint;
 use strongroom_base::notices::{queue_reason, take_reasons};
-use strongroom_base::released_words::Cause;
+use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_model::approval::acts;
 use strongroom_protocol::admin::requests::approvals::MAX_REQUEST_LIFETIME;
 
@@ -64,8 +64,10 @@ impl AskApproval {
         }
         context.begin_requesting()?;
         let outcome = arguments.command.run(context);
-        let needs_no_approval =
-            outcome.as_ref().err().is_none_or(|failure| has_reason(failure, Cause::NoApprovalNeeded));
+        let needs_no_approval = outcome
+            .as_ref()
+            .err()
+            .is_none_or(|failure| has_reason(failure, ReleasedPhrase::NoApprovalNeeded));
         // Whatever the command has logged about the act's failure is void if that has become a request.
         let reasons = take_reasons();
         match context.finish_requesting(self.lifetime)? {
@@ -104,7 +106,7 @@ fn build_not_covered_error(command: &str) -> Failure {
 }
 
 /// Returns whether the token has refused for this cause.
-fn has_reason(failure: &Failure, cause: Cause<'_>) -> bool {
+fn has_reason(failure: &Failure, cause: ReleasedPhrase<'_>) -> bool {
     strongroom_base::notices::has_logged(|message| cause.is_stated_by(message))
         || failure.causes.iter().any(|message| cause.is_stated_by(message))
 }
@@ -116,7 +118,7 @@ pub(crate) fn lacks_approval<T>(outcome: &Result<T, Failure>) -> bool {
 
 /// Like [`lacks_approval`], for a failure that is not yet a command's outcome.
 pub(crate) fn is_refusal_for_approval(failure: &Failure) -> bool {
-    has_reason(failure, Cause::ApprovalNeeded)
+    has_reason(failure, ReleasedPhrase::ApprovalNeeded)
 }
 
 /// Runs a command that is not being requested. If it lacks approval, says how to get it.
@@ -157,7 +159,7 @@ fn explain_missing_approval(arguments: &Arguments, refusal: &Failure) -> Failure
     refusal
         .causes
         .iter()
-        .filter(|cause| Cause::ApprovalNeeded.is_stated_by(cause))
+        .filter(|cause| ReleasedPhrase::ApprovalNeeded.is_stated_by(cause))
         .fold(failure, Failure::because)
 }
 

@@ -13,7 +13,7 @@ use strongroom_base::codec::Field;
 use strongroom_base::error::Error;
 use strongroom_base::notices::has_logged;
 use strongroom_base::real_path::real_path;
-use strongroom_base::released_words::Cause;
+use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
@@ -135,8 +135,9 @@ impl Context {
     /// Corrects a report of damage if a file only failed to open, or if this host has joined a cluster and lacks the
     /// token's records.
     pub(crate) fn correct_report_of_damage(&mut self, failure: Failure) -> Failure {
-        if has_logged(|reason| reason.starts_with("CKR_") && Cause::UnopenedFile.is_stated_by(reason))
-            && !self.token_is_unreadable()
+        if has_logged(|reason| {
+            reason.starts_with("CKR_") && ReleasedPhrase::UnopenedFile.is_stated_by(reason)
+        }) && !self.token_is_unreadable()
         {
             let message =
                 "One of the token's files cannot be opened. That does not mean that it is damaged.".into();

@@ -8,12 +8,12 @@ use super::Act;
 use crate::Id;
 use std::fmt::Display;
 use std::time::Duration;
-use strongroom_base::released_words::Cause;
+use strongroom_base::released_words::ReleasedPhrase;
 
 /// The beginning of the reason with which a token refuses an act that lacks approval.
-pub const APPROVAL_NEEDED: &str = Cause::ApprovalNeeded.words();
+pub const APPROVAL_NEEDED: &str = ReleasedPhrase::ApprovalNeeded.words();
 /// The reason with which a token refuses to record a request for an act that is not covered.
-pub const NO_APPROVAL_NEEDED: &str = Cause::NoApprovalNeeded.words();
+pub const NO_APPROVAL_NEEDED: &str = ReleasedPhrase::NoApprovalNeeded.words();
 
 /// One row of the table.
 #[derive(Debug, PartialEq, Eq)]

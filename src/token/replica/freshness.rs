@@ -8,7 +8,7 @@ use crate::Token;
 use std::fmt;
 use std::time::Duration;
 use strongroom_base::error::{Error, printable, without_error_logging};
-use strongroom_base::released_words::Cause;
+use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_store::sync_lock::{self, DISK_FULL_ERROR, ReplicationStatus};
 use strongroom_store::sync_time::{self, boot_clock};
 
@@ -105,7 +105,9 @@ impl StaleReason {
     /// Explains why a host with this replicating process is stale.
     fn from_status(status: Option<&ReplicationStatus>) -> StaleReason {
         match (SyncVerdict::from_status(status), status.and_then(|status| status.doubt.as_ref())) {
-            (SyncVerdict::Partitioned { reason, .. }, _) if Cause::DiskFull.is_stated_by(&reason) => {
+            (SyncVerdict::Partitioned { reason, .. }, _)
+                if ReleasedPhrase::DiskFull.is_stated_by(&reason) =>
+            {
                 StaleReason::DiskFull
             }
             (_, Some(doubt)) => StaleReason::InDoubt(printable(doubt)),

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
-use strongroom_base::released_words::Cause;
+use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_base::time::unix_seconds;
 use strongroom_model::Id;
 use strongroom_model::approval::Statement;
@@ -169,7 +169,7 @@ impl Drop for RunningUse {
 pub(super) fn build_closed_error(key: &Key) -> Error {
     Error::KeyClosed.because(format_args!(
         "{} for this program: ask its approvers to open it, with `strongroom key open {}`",
-        Cause::ClosedKey.words(),
+        ReleasedPhrase::ClosedKey.words(),
         key.id()
     ))
 }
