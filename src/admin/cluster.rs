@@ -36,7 +36,7 @@ pub fn etcd_config(slot: &SlotConfig) -> Result<&ClusterConfig, Failure> {
 /// cause.
 pub fn build_replication_error(what: &str, stop: ReplicationError) -> Failure {
     match stop {
-        ReplicationError::Local(error) => Failure::new(what).because(error.cause()).hint(error.remedy()),
+        ReplicationError::Local(error) => Failure::new(what).because(error.meaning()).hint(error.remedy()),
         ReplicationError::Etcd(fault) => Failure::new(what)
             .because(fault)
             .hint("`strongroom cluster status` shows the state of etcd. With an etcd of your own, also check [slot.cluster] in the configuration."),

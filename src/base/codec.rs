@@ -285,7 +285,7 @@ impl<A: Field, B: Field> Field for (A, B) {
 
 impl Field for Error {
     fn write(&self, to: &mut Writer) {
-        self.code().write(to);
+        self.rv().write(to);
     }
     /// An unknown code is decoded as `GeneralError`.
     fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {

@@ -16,7 +16,7 @@ use std::mem::ManuallyDrop;
 pub type Result<T> = std::result::Result<T, Error>;
 
 macro_rules! codes {
-    ($($name:ident = $code:ident: $cause:literal, $remedy:literal;)*) => {
+    ($($name:ident = $code:ident: $meaning:literal, $remedy:literal;)*) => {
         /// Why a call failed, as its PKCS#11 return value (PKCS#11 3.2 §5.1).
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Error {
@@ -27,10 +27,10 @@ macro_rules! codes {
 
         impl Error {
             /// The CK_RV that is returned to C callers.
-            pub const fn code(self) -> CK_RV {
+            pub const fn rv(self) -> CK_RV {
                 match self {
                     $(Error::$name => $code,)*
-                    Error::KeyClosed => Error::KeyFunctionNotPermitted.code(),
+                    Error::KeyClosed => Error::KeyFunctionNotPermitted.rv(),
                 }
             }
 
@@ -56,10 +56,10 @@ macro_rules! codes {
             pub const ALL: &[Error] = &[$(Error::$name,)*];
 
             /// A sentence that explains what the code means.
-            pub const fn cause(self) -> &'static str {
+            pub const fn meaning(self) -> &'static str {
                 match self {
-                    $(Error::$name => $cause,)*
-                    Error::KeyClosed => Error::KeyFunctionNotPermitted.cause(),
+                    $(Error::$name => $meaning,)*
+                    Error::KeyClosed => Error::KeyFunctionNotPermitted.meaning(),
                 }
             }
 

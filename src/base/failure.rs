@@ -121,7 +121,7 @@ pub fn format_line(message: &str, causes: &[String], hint: Option<String>) -> St
 /// Takes the message and the hint from the table of PKCS#11 errors.
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        let failure = Failure::new(format!("{} ({})", error.cause(), error.name())).hint(error.remedy());
+        let failure = Failure::new(format!("{} ({})", error.meaning(), error.name())).hint(error.remedy());
         Failure { pkcs11_error: Some(error.name()), ..failure }
     }
 }

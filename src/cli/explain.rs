@@ -24,8 +24,8 @@ pub(crate) struct ErrorCodeRow {
 
 impl From<Error> for ErrorCodeRow {
     fn from(error: Error) -> ErrorCodeRow {
-        let number = format!("{:#x}", error.code());
-        ErrorCodeRow { name: error.name(), number, meaning: error.cause(), what_to_do: error.remedy() }
+        let number = format!("{:#x}", error.rv());
+        ErrorCodeRow { name: error.name(), number, meaning: error.meaning(), what_to_do: error.remedy() }
     }
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn find_error_code(text: &str) -> Option<Error> {
     let name = name.strip_prefix("CKR_").unwrap_or(&name);
     Error::ALL
         .iter()
-        .find(|error| Some(error.code()) == number || error.name().trim_start_matches("CKR_") == name)
+        .find(|error| Some(error.rv()) == number || error.name().trim_start_matches("CKR_") == name)
         .copied()
 }
 

@@ -78,7 +78,7 @@ fn log_in_accounts(
         let account = XksAccount::new(host, slot.id, user, password, allowed.to_vec())?;
         let password = account.password()?;
         account.log_in(&password).map_err(|error| {
-            let failure = failure!("{} cannot log in: {}.", account.user, error.cause());
+            let failure = failure!("{} cannot log in: {}.", account.user, error.meaning());
             let failure = failure.hint(error.remedy());
             // For a wrong password, use the exit code that stops systemd from restarting the service. Repeated attempts
             // would lock the user out.

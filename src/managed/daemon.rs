@@ -88,7 +88,7 @@ impl Daemon {
                 .hint("run `strongroom doctor` on this host.")
         };
         let (token_failed, io_failed) =
-            (|error: Error| failed(&error.cause()), |error: io::Error| failed(&error));
+            (|error: Error| failed(&error.meaning()), |error: io::Error| failed(&error));
         let Some(member) = find_member_id(token).map_err(token_failed)? else { return Ok(None) };
         let lock = AgentLock::try_acquire(&slot.path).map_err(token_failed)?;
         let lock = Arc::new(lock.ok_or_else(|| build_lock_problem(slot))?);
@@ -321,7 +321,7 @@ impl AgentThread {
                 log::warn!(
                     "cluster: replication of {} has stopped: {}",
                     token.path().display(),
-                    error.cause()
+                    error.meaning()
                 );
                 token.close();
                 if woken.recv_timeout(RESTART_DELAY) != Err(RecvTimeoutError::Timeout) {

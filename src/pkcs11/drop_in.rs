@@ -40,15 +40,15 @@ pub(crate) fn adapt_token_info(info: &mut CK_TOKEN_INFO, slot: &DropInSlot) {
 /// Returns the result code of a function that has failed.
 pub(crate) fn choose_code(function: &str, error: Error) -> CK_RV {
     match (function, error) {
-        _ if !is_drop_in() => error.code(),
+        _ if !is_drop_in() => error.rv(),
         // With any other code, libp11 and p11-kit stop listing, and so lose the neighbouring tokens too.
         ("C_GetTokenInfo", Error::DeviceError) => CKR_TOKEN_NOT_RECOGNIZED,
         ("C_Logout", Error::UserNotLoggedIn) => CKR_OK,
         ("C_SetPIN", Error::UserPinNotInitialized) => CKR_PIN_INCORRECT,
         ("C_DeriveKey", Error::DataLenRange) => {
-            Error::FunctionFailed.because("the derived value is shorter than the key").code()
+            Error::FunctionFailed.because("the derived value is shorter than the key").rv()
         }
-        _ => error.code(),
+        _ => error.rv(),
     }
 }
 

@@ -222,7 +222,7 @@ impl MessageWriter {
 
     /// Writes the response to a call that was not executed. Returns its error code.
     pub fn write_error(&mut self, error: Error) -> CK_RV {
-        let code: CK_RV = error.code();
+        let code: CK_RV = error.rv();
         self.word(code as u64);
         self.count(0);
         code

@@ -209,7 +209,7 @@ impl<'a> Trailer<'a> {
         }
         for (error, reason) in &self.reasons {
             header(to, TRAILER_TAG_REASON, 8 + reason.len());
-            to.word(error.code());
+            to.word(error.rv());
             to.raw(reason.as_bytes());
         }
         for (handle, attributes) in &self.prefetched_objects {

@@ -155,7 +155,7 @@ fn compare_record(
     let named = |difference| ComparisonFinding::of(id.to_string(), etcd_key, difference);
     let local = match membership.store.full_record(id) {
         Ok(local) => local,
-        Err(error) => return Ok(Some(named(RecordDifference::Damaged(error.cause().to_owned())))),
+        Err(error) => return Ok(Some(named(RecordDifference::Damaged(error.meaning().to_owned())))),
     };
     let versions = |finding: ComparisonFinding, remote: Option<&RecordRow>| ComparisonFinding {
         kind: remote.or(local.as_ref()).map(|whole| whole.record.header.kind),

@@ -22,7 +22,7 @@ pub enum ReplicationError {
 impl std::fmt::Display for ReplicationError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            ReplicationError::Local(error) => write!(f, "{}", error.cause()),
+            ReplicationError::Local(error) => write!(f, "{}", error.meaning()),
             ReplicationError::Etcd(fault) => write!(f, "{fault}"),
             ReplicationError::Removed => write!(
                 f,

@@ -270,7 +270,7 @@ impl ServedConnection<'_> {
             let result = strongroom_protocol::admin::calls::dispatch(session, name, arguments);
             let code = match &result {
                 Ok(Ok(_)) => CKR_OK,
-                Ok(Err(error)) => error.code(),
+                Ok(Err(error)) => error.rv(),
                 Err(_) => CKR_ARGUMENTS_BAD,
             };
             self.counts.record_call(kind, code);

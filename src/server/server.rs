@@ -66,11 +66,11 @@ struct P11KitApplication<'a>(&'a Application<'a>, &'a AdmittedClient<'a>, Cell<O
 
 impl p11_kit::RpcApplication for P11KitApplication<'_> {
     fn initialize(&self) -> CK_RV {
-        self.0.initialize().map_or_else(|error| error.code(), |()| CKR_OK)
+        self.0.initialize().map_or_else(|error| error.rv(), |()| CKR_OK)
     }
 
     fn finalize(&self) -> CK_RV {
-        self.0.finalize().map_or_else(|error| error.code(), |()| CKR_OK)
+        self.0.finalize().map_or_else(|error| error.rv(), |()| CKR_OK)
     }
 
     fn acquire_call_permit(&self) -> CallPermit<'_> {

@@ -186,7 +186,7 @@ impl SyncLock {
         let text = serde_json::to_vec(status).map_err(|e| Error::GeneralError.because(e))?;
         let path = status_path(&self.token);
         let written = write_atomically(&self.token, &path, &text).inspect_err(|error| {
-            let reason = if *error == Error::DeviceMemory { DISK_FULL_ERROR } else { error.cause() };
+            let reason = if *error == Error::DeviceMemory { DISK_FULL_ERROR } else { error.meaning() };
             let failed = ReplicationStatus {
                 connected: false,
                 returning: false,

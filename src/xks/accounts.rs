@@ -168,7 +168,7 @@ impl XksAccount {
                 "the user's password has changed. {}",
                 self.password.remedy()
             )),
-            Err(error) => self.report_login_failure(&format!("{}. {}", error.cause(), error.remedy())),
+            Err(error) => self.report_login_failure(&format!("{}. {}", error.meaning(), error.remedy())),
         }
     }
 

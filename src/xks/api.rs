@@ -83,7 +83,7 @@ impl From<Error> for XksError {
     fn from(error: Error) -> XksError {
         match error {
             Error::UserNotLoggedIn => PROXY_NOT_LOGGED_IN_ERROR,
-            other => XksErrorKind::Internal.because(other.cause()),
+            other => XksErrorKind::Internal.because(other.meaning()),
         }
     }
 }

@@ -49,7 +49,7 @@ fn check_transport_keys(check: String, token: &Token) -> Option<Finding> {
         match (token.find_unlimited_transport_keys(), token.count_private_rsa_public_keys()) {
             (Ok(keys), Ok(unexamined)) => (keys, unexamined),
             (Err(error), _) | (_, Err(error)) => {
-                return Some(Finding::error(check, error.cause(), "Run `strongroom verify`."));
+                return Some(Finding::error(check, error.meaning(), "Run `strongroom verify`."));
             }
         };
     if keys.is_empty() {

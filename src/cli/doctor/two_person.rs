@@ -26,7 +26,7 @@ pub(super) fn check_two_person_control(
             findings.extend(list_openings(&name("open key"), token, socket));
         }
         Err(error) => {
-            findings.push(Finding::error(name("closed keys"), error.cause(), "Run `strongroom verify`."))
+            findings.push(Finding::error(name("closed keys"), error.meaning(), "Run `strongroom verify`."))
         }
     }
     findings.extend(token.emergency_count().ok().filter(|count| *count > 0).map(|count| {

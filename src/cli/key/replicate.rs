@@ -174,7 +174,7 @@ fn explain_related_error(key: &str, error: Error) -> Failure {
              of the key's. The key's owner can replicate them all without approval.",
         );
     }
-    failure.because(format!("{} ({})", error.cause(), error.name())).hint("run the command again.")
+    failure.because(format!("{} ({})", error.meaning(), error.name())).hint("run the command again.")
 }
 
 fn class_name(related: &RelatedObject) -> &'static str {

@@ -92,7 +92,7 @@ impl RoundTrip {
                 }
             }
             (Ordering::Less, Err(error)) => {
-                self.replay.mark_failed(self.replay.expected[index].0, error.code())
+                self.replay.mark_failed(self.replay.expected[index].0, error.rv())
             }
             (Ordering::Equal, Ok(message)) => self.receive_call_response(
                 &Response::parse(message)?,
@@ -101,7 +101,7 @@ impl RoundTrip {
                 deliver,
                 check_allocation,
             )?,
-            (Ordering::Equal, Err(error)) => self.code = error.code(),
+            (Ordering::Equal, Err(error)) => self.code = error.rv(),
             (Ordering::Greater, message) => call.follow_up_response = message?.to_vec(),
         }
         Ok(())
@@ -424,7 +424,7 @@ impl OperationReplay {
     pub(crate) fn error_code_if_replay_failed(&self, call: &Call<'_>) -> Option<CK_RV> {
         let code = self.error?;
         Some(match (call.argument_error, call.function.class()) {
-            (Some(error), _) => error.code(),
+            (Some(error), _) => error.rv(),
             // The program is starting a new operation while the failed one is still active. Report that as a local
             // token would. The failed operation's next call reports the real error.
             (None, Class::Operation(_, OperationStep::Init)) => CKR_OPERATION_ACTIVE,

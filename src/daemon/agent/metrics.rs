@@ -46,7 +46,7 @@ impl metrics::MetricsSource for AgentMetricsSource {
 
     fn register(&self, registry: &mut Registry) -> Result<(), String> {
         let local = strongroom_replication::current_host_status(self.token)
-            .map_err(|error| error.cause().to_owned())?;
+            .map_err(|error| error.meaning().to_owned())?;
         let replication = self.replication.snapshot();
         let cluster = registry.sub_registry_with_prefix("cluster");
         self.register_gauges(cluster, &replication, &local);
@@ -54,7 +54,7 @@ impl metrics::MetricsSource for AgentMetricsSource {
         self.register_certificate_expiry(cluster);
         self.register_member_info(cluster, &local)
             .and_then(|()| self.register_peers(cluster))
-            .map_err(|error| error.cause().to_owned())
+            .map_err(|error| error.meaning().to_owned())
     }
 }
 

@@ -89,7 +89,7 @@ impl JoinSecret {
         name: &str,
     ) -> Result<(), Unconfirmed> {
         let nonce =
-            Id::random().map_err(|error| Unconfirmed::Unreachable(io::Error::other(error.cause())))?.0;
+            Id::random().map_err(|error| Unconfirmed::Unreachable(io::Error::other(error.meaning())))?.0;
         stream.write_all(&[&MAGIC[..], &nonce].concat()).await.map_err(Unconfirmed::Unreachable)?;
         let proof: Proof = read_message(&mut stream).await.map_err(|_| Unconfirmed::Serving)?;
         let is_valid = proof.ct_eq(&self.prove_no_token(&nonce, name));

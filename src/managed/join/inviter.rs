@@ -164,6 +164,6 @@ fn admit(
 
 impl From<Error> for JoinRefusal {
     fn from(error: Error) -> JoinRefusal {
-        JoinRefusal::Failed(error.cause().to_string())
+        JoinRefusal::Failed(error.meaning().to_string())
     }
 }

@@ -116,7 +116,7 @@ impl ServedCall {
 
     pub fn of(code: CK_RV) -> ServedCall {
         match code {
-            ServedCall::KEY_CLOSED => ServedCall { code: Error::KeyClosed.code(), is_key_closed: true },
+            ServedCall::KEY_CLOSED => ServedCall { code: Error::KeyClosed.rv(), is_key_closed: true },
             _ => ServedCall { code, is_key_closed: false },
         }
     }

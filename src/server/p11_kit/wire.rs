@@ -16,7 +16,7 @@ pub(crate) enum RequestError {
 
 impl From<Error> for RequestError {
     fn from(error: Error) -> RequestError {
-        RequestError::Rejected(error.code())
+        RequestError::Rejected(error.rv())
     }
 }
 

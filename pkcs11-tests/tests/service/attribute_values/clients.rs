@@ -167,7 +167,7 @@ impl Client for TypedClient {
             Call::Copy(_) => unreachable!("no typed call copies an object"),
             Call::Modify(key) => calls.modify(*key, template).map(|()| *key),
         };
-        result.map_err(|error| error.code())
+        result.map_err(|error| error.rv())
     }
 
     fn is_well_typed(&self, shape: AttributeShape, value: &Value) -> bool {
