@@ -3,7 +3,7 @@
 use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use std::time::Duration;
-use strongroom_base::error::{Error, with_reasons};
+use strongroom_base::error::{Code, Error, with_reasons};
 use strongroom_model::approval::{Approval, Approver, DEFAULT_LIFETIME};
 use strongroom_protocol::admin::requests::approvals::{
     AddApprover, ApproveRequest, BeginRequest, CancelRequest, FinishRequest, ListApprovers, ListRequests,
@@ -36,8 +36,8 @@ impl Host<'_> {
         call: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Failure> {
         let (result, mut reasons) = with_reasons(call);
-        result.map_err(|error| match (error, reasons.pop()) {
-            (Error::ActionProhibited | Error::ArgumentsBad, Some((_, reason))) => {
+        result.map_err(|error| match (error.code(), reasons.pop()) {
+            (Code::ActionProhibited | Code::ArgumentsBad, Some((_, reason))) => {
                 // The reason would otherwise appear twice.
                 self.take_reasons();
                 failure!("{message}: {reason}.")
@@ -48,8 +48,8 @@ impl Host<'_> {
 
     /// Converts the error of a change to the approvers or the quorum.
     fn map_registry_error(&self, error: Error, unchanged: &str) -> Failure {
-        match error {
-            Error::TokenWriteProtected if self.token.config().cluster.is_some() => {
+        match error.code() {
+            Code::TokenWriteProtected if self.token.config().cluster.is_some() => {
                 failure!("{unchanged}: such a change always needs the cluster's majority.")
                     .hint("try again when `strongroom cluster status` shows this host in sync.")
             }

@@ -5,7 +5,7 @@ mod stream;
 use crate::wording::{WAIT_FOR_FIRST_SYNC, build_unusable_token_error};
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_model::audit::{AuditTip, ExportProof};
 use strongroom_protocol::admin::requests::audit::{
     AuditLogInfo, AuditVerdict, DescribeAuditLog, PruneAuditLog, VerifyAuditLog,
@@ -41,12 +41,13 @@ impl Execute<PruneAuditLog> for Host<'_> {
             .map(strongroom_model::audit::format_audit_timestamp)
             .map_err(|_| Error::ArgumentsBad.because("`before` is not a time in RFC 3339 format"))?;
         let export = ExportProof { first, tip: AuditTip { sequence, hash }, digest };
-        let pruned =
-            self.token.prune_audit_log(self.access(), &before, &export).map_err(|error| match error {
+        let pruned = self.token.prune_audit_log(self.access(), &before, &export).map_err(|error| {
+            match error.code() {
                 // The token's reason says what to do.
-                Error::ActionProhibited => Failure::new("The audit log was not pruned."),
-                other => other.into(),
-            })?;
+                Code::ActionProhibited => Failure::new("The audit log was not pruned."),
+                _ => error.into(),
+            }
+        })?;
         let sentence = format!(
             "{} entries were removed; the audit log begins with entry {}.",
             pruned.removed, pruned.first

@@ -4,7 +4,7 @@ use crate::{CommandResult, Execute, Failure, Host, failure};
 use std::fs::File;
 use std::io::Read;
 use std::time::SystemTime;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_model::backup::{BackupOrigin, Recipient, assign_origins, collect_sources};
 use strongroom_protocol::admin::backup_listing::{
     describe_backups, describe_missing_directory, read_backup_directory,
@@ -47,9 +47,10 @@ fn send_file(host: &mut Host<'_>, mut file: &File, total: u64) -> Result<(), Fai
 }
 
 fn build_staging_error(error: Error) -> Failure {
+    let code = error.code();
     let failure = build_backup_creation_error(error);
-    match error {
-        Error::DeviceMemory => {
+    match code {
+        Code::DeviceMemory => {
             failure.hint("free some disk space on the host: it keeps the backup beside the token's file while it sends it.")
         }
         _ => failure,
@@ -58,15 +59,15 @@ fn build_staging_error(error: Error) -> Failure {
 
 /// Explains why the token did not write a backup. The token logs the underlying cause separately.
 pub fn build_backup_creation_error(error: Error) -> Failure {
-    let next = match error {
-        Error::DeviceMemory => {
+    let next = match error.code() {
+        Code::DeviceMemory => {
             "free some disk space, or choose another directory with --folder. The token's own disk needs space too, \
              for the audit entry."
         }
-        Error::DeviceError => {
+        Code::DeviceError => {
             "run `strongroom verify` to find out what is wrong with the token; no backup file was left behind."
         }
-        Error::UserNotLoggedIn => {
+        Code::UserNotLoggedIn => {
             "specify the user with --user NAME; scheduled backups must be encrypted for a recovery key."
         }
         _ => "fix the error above; no file was left behind.",

@@ -7,7 +7,7 @@ use hosts::default_hosts;
 use serde::Serialize;
 use serde_json::json;
 use std::time::Duration;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::hint::hint;
 use strongroom_crypto::random;
 use strongroom_model::approval::acts::format_seconds;
@@ -44,15 +44,15 @@ impl Execute<InviteClient> for Host<'_> {
         checksum::embed_checksums(&mut invitation);
         let lifetime = period.map(|period| ClientLifetime { period, renews: request.renews });
         token.invite_client(self.access(), name, &request.users, lifetime, &invitation.code).map_err(
-            |error| match error {
-                Error::ActionProhibited if count_named(token, name) > 0 => failure!("A client named {name} already exists.")
+            |error| match error.code() {
+                Code::ActionProhibited if count_named(token, name) > 0 => failure!("A client named {name} already exists.")
                     .hint(hint!("to extend its access, run `strongroom serve renew {name} --for TIME`; with --renew, it then renews \
                          itself. For another machine, choose another name, or run `strongroom serve revoke {name}` first.", name)),
-                Error::ArgumentsBad => {
+                Code::ArgumentsBad => {
                     usage!("The invitation for {name} could not be created.")
                         .hint("correct the name or --users.")
                 }
-                other => other.into(),
+                _ => error.into(),
             },
         )?;
         if request.users.is_empty() {
@@ -79,20 +79,21 @@ fn count_named(token: &strongroom_token::Token, name: &str) -> usize {
 impl Execute<RenewClient> for Host<'_> {
     fn execute(&mut self, request: RenewClient) -> CommandResult {
         let (token, name, period) = (self.token, &request.name, read_period(request.seconds)?);
-        let client =
-            token.renew_client(self.access(), name, period, request.renews).map_err(|error| match error {
-                Error::ArgumentsBad => failure!("There is no enrolled client {name}.")
+        let client = token.renew_client(self.access(), name, period, request.renews).map_err(|error| {
+            match error.code() {
+                Code::ArgumentsBad => failure!("There is no enrolled client {name}.")
                     .hint("run `strongroom serve clients` to list the clients."),
-                Error::ActionProhibited if count_named(token, name) > 1 => {
+                Code::ActionProhibited if count_named(token, name) > 1 => {
                     failure!("Several clients are called {name}.").hint(hint!(
                         "run `strongroom serve revoke {name}`, and enrol each of them under its own name.",
                         name
                     ))
                 }
-                Error::TemplateIncomplete => usage!("No period is stored for {name}.")
+                Code::TemplateIncomplete => usage!("No period is stored for {name}.")
                     .hint("specify how long it has access with --for."),
-                other => other.into(),
-            })?;
+                _ => error.into(),
+            }
+        })?;
         let until = format_timestamp(client.valid_until.unwrap_or_default());
         let lifetime =
             describe_lifetime(name, Duration::from_secs(client.period.unwrap_or_default()), client.renews);
@@ -166,10 +167,10 @@ impl Execute<RevokeClient> for Host<'_> {
             self.connection.filter(|connection| connection.caller.process.client.as_ref() == Some(name));
         own_connection.inspect(|connection| connection.close_after_response());
         let revoked = self.token.revoke_client(self.access(), name);
-        let confirmation = self.confirm(&revoked).map_err(|error| match error {
-            Error::ArgumentsBad => failure!("There is no client {name}.")
+        let confirmation = self.confirm(&revoked).map_err(|error| match error.code() {
+            Code::ArgumentsBad => failure!("There is no client {name}.")
                 .hint("run `strongroom serve clients` to list the clients."),
-            other => other.into(),
+            _ => error.into(),
         })?;
         let remark = match confirmation.is_standalone() {
             true => " Each host closes its connections as soon as the revocation reaches it.",

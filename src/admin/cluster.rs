@@ -13,7 +13,7 @@ mod verify;
 
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde::Serialize;
-use strongroom_base::error::{Error, without_error_logging};
+use strongroom_base::error::{Code, Error, without_error_logging};
 use strongroom_model::config::{ClusterConfig, SlotConfig};
 use strongroom_protocol::admin::outdated::{OutdatedMembers, Risk};
 use strongroom_protocol::admin::requests::cluster::{ListMembers, ListOutdatedMembers};
@@ -48,13 +48,13 @@ pub fn build_replication_error(what: &str, stop: ReplicationError) -> Failure {
 }
 
 pub fn map_not_a_member_error(error: Error) -> Failure {
-    match error {
-        Error::ActionProhibited => Failure::new(
+    match error.code() {
+        Code::ActionProhibited => Failure::new(
             "This token is not a member of a cluster, or was removed from its cluster.",
         )
         .hint("`strongroom cluster create` starts a cluster with a token that was never in one (`cluster init` does with an \
              etcd of your own). A removed host must join again, with a slot that has no token."),
-        other => other.into(),
+        _ => error.into(),
     }
 }
 

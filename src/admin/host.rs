@@ -4,7 +4,7 @@ use crate::notices::{self, Notice};
 use crate::{Failure, gate, wording};
 use std::sync::Arc;
 use strongroom_base::codec::DecodeResult;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_model::config::Config;
 use strongroom_model::token::Role;
 use strongroom_protocol::admin::confirmation::Confirmation;
@@ -128,7 +128,7 @@ impl<'a> Host<'a> {
             || self.login.as_ref().is_some_and(|login| login.role != Role::User);
         let is_about_input = |text: &str| {
             let name = text.split_once(": ").map(|(name, _)| name);
-            Error::ALL.iter().any(|error| Some(error.name()) == name && is_caused_by_caller_input(*error))
+            Code::ALL.iter().any(|error| Some(error.name()) == name && is_caused_by_caller_input(*error))
         };
         let shown = notices
             .into_iter()

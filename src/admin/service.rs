@@ -5,7 +5,7 @@ pub mod drain;
 
 use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_client::pkcs11::IDLE_LOGIN_CHECK_INTERVAL;
 use strongroom_protocol::admin::confirmation::Confirmation;
 use strongroom_protocol::admin::requests::service::LogOutUser;
@@ -35,7 +35,7 @@ impl Execute<LogOutUser> for Host<'_> {
 
 /// `code` is the name of the PKCS#11 error.
 pub fn build_unstored_logout_error(code: &str) -> Failure {
-    let advice = match code == Error::Pending.name() {
+    let advice = match code == Code::Pending.name() {
         true => "this host is being removed from its cluster: repeat the command on another.",
         false => "run `strongroom doctor` on the host to find out why the token cannot be written.",
     };

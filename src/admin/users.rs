@@ -9,7 +9,7 @@ use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde::Serialize;
 use serde_json::json;
 use std::collections::HashMap;
-use strongroom_base::error::Error;
+use strongroom_base::error::Code;
 use strongroom_model::Id;
 use strongroom_model::config::{Config, ResetPolicy};
 use strongroom_model::token::Role;
@@ -45,9 +45,10 @@ impl Execute<DeleteUser> for Host<'_> {
         let owns = user.as_ref().is_some_and(|user| user.role == Role::User);
         let deleted = self.token.delete_user(self.access(), &name, destroy_objects);
         let confirmation = self.confirm(&deleted).map_err(|error| {
-            let failure = self.map_change_error(error, &format!("{name} was not deleted"));
-            match error {
-                Error::ActionProhibited if owns => failure.hint(
+            let code = error.code();
+let failure = self.map_change_error(error, &format!("{name} was not deleted"));
+            match code {
+                Code::ActionProhibited if owns => failure.hint(
                     "use --destroy-objects to permanently destroy the user's objects, or ask the user to transfer \
                      them first.",
                 ),
@@ -55,8 +56,7 @@ impl Execute<DeleteUser> for Host<'_> {
             }
         })?;
         let (references, remark) = find_stale_references(self, user);
-        let data =
-            json!({ "username": name, "destroyed_objects": deleted.ok(), "configuration": references });
+        let data = json!({ "username": name, "destroyed_objects": deleted.as_ref().ok(), "configuration": references });
         let objects =
             deleted.map(|count| format!(", along with {count} private objects")).unwrap_or_default();
         let output = confirmation.message(format!("{name} is deleted{objects}.{remark}"), data);

@@ -2,18 +2,18 @@
 
 use crate::{Failure, failure};
 use std::path::Path;
-use strongroom_base::error::{Error, without_error_logging};
+use strongroom_base::error::{Code, Error, without_error_logging};
 use strongroom_base::hint::{Hint, hint};
 use strongroom_base::path::quoted;
 
 /// Converts the error of a change to an account. `unchanged` starts the message, for example "alice was not deleted".
 pub fn map_change_error(error: Error, unchanged: &str, min_password_length: usize) -> Failure {
-    match error {
-        Error::PinLenRange => build_password_length_error(min_password_length),
-        Error::ArgumentsBad | Error::ActionProhibited => {
+    match error.code() {
+        Code::PinLenRange => build_password_length_error(min_password_length),
+        Code::ArgumentsBad | Code::ActionProhibited => {
             failure!("{unchanged}; nothing was changed.")
         }
-        other => other.into(),
+        _ => error.into(),
     }
 }
 
@@ -68,8 +68,8 @@ pub fn format_move_aside(token: &Path) -> String {
 
 /// Builds the error for a token that cannot be opened or read. The token logs the underlying cause separately.
 pub fn build_unusable_token_error(token: &strongroom_token::Token, error: Error) -> Failure {
-    let next = match error {
-        Error::DeviceError => advise_on_damaged_token(token),
+    let next = match error.code() {
+        Code::DeviceError => advise_on_damaged_token(token),
         _ => "run `strongroom doctor` to check the token's file and seal key.".into(),
     };
     failure!("The token {} cannot be used.", token.path().display()).hint(next)

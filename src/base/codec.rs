@@ -4,7 +4,7 @@
 //! serde is not used because it would read a value tagged with a `kind` to any depth.
 
 use crate::AllocationCheck;
-use crate::error::{Error, Result as Answer};
+use crate::error::{Code, Error, Result as Answer};
 use minicbor::{Decoder, Encoder};
 use std::cell::Cell;
 
@@ -283,14 +283,13 @@ impl<A: Field, B: Field> Field for (A, B) {
     }
 }
 
-impl Field for Error {
+impl Field for Code {
     fn write(&self, to: &mut Writer) {
         self.rv().write(to);
     }
     /// An unknown code is decoded as `GeneralError`.
     fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let code = u64::read(from)?;
-        Ok(Error::of(code))
+        u64::read(from).map(Code::of)
     }
 }
 
@@ -299,7 +298,7 @@ impl<T: Field> Field for Answer<T> {
     fn write(&self, to: &mut Writer) {
         match self {
             Ok(value) => value.write(to),
-            Err(error) => to.fields(&[("error", error)]),
+            Err(error) => to.fields(&[("error", &error.code())]),
         }
     }
     fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
@@ -307,7 +306,7 @@ impl<T: Field> Field for Answer<T> {
         if ahead.read_single_field_name() != Ok("error") {
             return T::read(from).map(Ok);
         }
-        let error = Error::read(&mut ahead)?;
+        let error = Error::new(Code::read(&mut ahead)?);
         *from = ahead;
         Ok(Err(error))
     }

@@ -10,72 +10,71 @@ pub use crate::text::printable;
 
 use cryptoki_sys::*;
 use std::cell::{Cell, RefCell};
-use std::fmt::Display;
+use std::fmt::{self, Debug, Display, Write};
 use std::mem::ManuallyDrop;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
 macro_rules! codes {
-    ($($name:ident = $code:ident: $meaning:literal, $remedy:literal;)*) => {
+    ($($name:ident = $rv:ident: $meaning:literal, $remedy:literal;)*) => {
         /// Why a call failed, as its PKCS#11 return value (PKCS#11 3.2 §5.1).
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Error {
-            $(#[doc = concat!("`", stringify!($code), "`")] $name,)*
-            /// The key is not open at this host, but may be at another. Programs see `KeyFunctionNotPermitted`.
-            KeyClosed,
+        pub enum Code {
+            $(#[doc = concat!("`", stringify!($rv), "`")] $name,)*
         }
 
+        #[allow(non_upper_case_globals, reason = "each is used like the variant of `Code` that it is named after")]
         impl Error {
+            $(#[doc = concat!("`", stringify!($rv), "`, without a reason.")]
+            pub const $name: Error = Error::new(Code::$name);)*
+        }
+
+        impl Code {
+            /// Every code, in the order of the table.
+            pub const ALL: &[Code] = &[$(Code::$name,)*];
+
             /// The CK_RV that is returned to C callers.
             pub const fn rv(self) -> CK_RV {
                 match self {
-                    $(Error::$name => $code,)*
-                    Error::KeyClosed => Error::KeyFunctionNotPermitted.rv(),
+                    $(Code::$name => $rv,)*
                 }
             }
 
-            /// Converts a PKCS#11 return value to an error. A value that this library never returns becomes
-            /// `GeneralError`.
-            pub const fn of(code: CK_RV) -> Error {
-                match code {
-                    $($code => Error::$name,)*
-                    _ => Error::GeneralError,
+            /// Converts a PKCS#11 return value. One that this library never returns becomes `GeneralError`.
+            pub const fn of(rv: CK_RV) -> Code {
+                match rv {
+                    $($rv => Code::$name,)*
+                    _ => Code::GeneralError,
                 }
             }
 
             /// The standard's name of a return value; `None` if this library never returns it.
-            pub const fn name_of(code: CK_RV) -> Option<&'static str> {
-                match code {
+            pub const fn name_of(rv: CK_RV) -> Option<&'static str> {
+                match rv {
                     CKR_OK => Some("CKR_OK"),
-                    $($code => Some(stringify!($code)),)*
+                    $($rv => Some(stringify!($rv)),)*
                     _ => None,
                 }
             }
 
-            /// Every code, in the order of the table.
-            pub const ALL: &[Error] = &[$(Error::$name,)*];
-
             /// A sentence that explains what the code means.
             pub const fn meaning(self) -> &'static str {
                 match self {
-                    $(Error::$name => $meaning,)*
-                    Error::KeyClosed => Error::KeyFunctionNotPermitted.meaning(),
+                    $(Code::$name => $meaning,)*
                 }
             }
 
             /// A sentence that says what to do about the error.
             pub const fn remedy(self) -> &'static str {
                 match self {
-                    $(Error::$name => $remedy,)*
-                    Error::KeyClosed => Error::KeyFunctionNotPermitted.remedy(),
+                    $(Code::$name => $remedy,)*
                 }
             }
 
             /// The code's name in the standard, such as `CKR_PIN_INCORRECT`.
             pub const fn name(self) -> &'static str {
                 match self {
-                    $(Error::$name => stringify!($code),)*
-                    Error::KeyClosed => Error::KeyFunctionNotPermitted.name(),
+                    $(Code::$name => stringify!($rv),)*
                 }
             }
         }
@@ -385,14 +384,175 @@ codes! {
         "`strongroom mechanism info NAME` shows the supported key types.";
 }
 
+/// What a caller can act on, beyond the code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The key is not open at this host, but may be at another.
+    KeyClosed,
+}
+
+/// Why a call failed. Two errors are equal if their codes are.
+pub struct Error {
+    code: Code,
+    cause: Option<Cause>,
+    /// The array has one element, because only a `Vec` can be allocated without aborting when memory is short.
+    reasons: Option<Box<[Vec<Reason>; 1]>>,
+}
+
+/// An explanation of an error for people. It never contains a secret.
+pub struct Reason {
+    code: Code,
+    text: String,
+}
+
+impl Reason {
+    /// The code that the error had when it got this reason. It decides who may see the text.
+    pub fn code(&self) -> Code {
+        self.code
+    }
+
+    /// The text can repeat a caller's input, so escape it before it reaches a terminal.
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+}
+
+/// Released commands search a host's notices for this form.
+impl Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.code.name(), self.text)
+    }
+}
+
+/// A string whose growth fails if memory is short.
+struct FallibleString(String);
+
+impl fmt::Write for FallibleString {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.0.try_reserve(text.len()).map_err(|_| fmt::Error)?;
+        self.0.push_str(text);
+        Ok(())
+    }
+}
+
+impl Clone for Error {
+    fn clone(&self) -> Error {
+        let mut copy = Error { reasons: None, ..*self };
+        for reason in self.reasons() {
+            copy.try_add_reason(reason.code, &reason.text);
+        }
+        copy
+    }
+}
+
+/// A derived comparison would let a pattern such as `Err(Error::PinIncorrect)` compile, and miss every error with a reason.
+impl PartialEq for Error {
+    fn eq(&self, other: &Error) -> bool {
+        self.code == other.code
+    }
+}
+
+impl Eq for Error {}
+
+impl Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Debug::fmt(&self.code, f)?;
+        self.reasons().iter().try_for_each(|reason| write!(f, " ({})", reason.text))
+    }
+}
+
+impl Code {
+    /// The code of a result's error, if it has one.
+    pub const fn of_result<T>(result: &Result<T>) -> Option<Code> {
+        match result {
+            Ok(_) => None,
+            Err(error) => Some(error.code),
+        }
+    }
+}
+
 impl Error {
-    /// Logs the cause, once, and returns the error. `cause` must not contain a secret.
+    pub const fn new(code: Code) -> Error {
+        Error { code, cause: None, reasons: None }
+    }
+
+    /// Converts a PKCS#11 return value, like [`Code::of`].
+    pub const fn of(rv: CK_RV) -> Error {
+        Error::new(Code::of(rv))
+    }
+
+    pub const fn code(&self) -> Code {
+        self.code
+    }
+
+    pub const fn rv(&self) -> CK_RV {
+        self.code.rv()
+    }
+
+    pub const fn name(&self) -> &'static str {
+        self.code.name()
+    }
+
+    pub const fn meaning(&self) -> &'static str {
+        self.code.meaning()
+    }
+
+    pub const fn remedy(&self) -> &'static str {
+        self.code.remedy()
+    }
+
+    pub fn is(&self, cause: Cause) -> bool {
+        self.cause == Some(cause)
+    }
+
+    /// Like [`Error::because`], for a failure that a caller acts on.
     #[must_use]
-    pub fn because(self, cause: impl Display) -> Self {
-        self.log_cause(cause);
+    pub fn caused_by(self, cause: Cause, text: impl Display) -> Error {
+        self.with_cause(cause).because(text)
+    }
+
+    #[must_use]
+    pub fn with_cause(self, cause: Cause) -> Error {
+        Error { cause: Some(cause), ..self }
+    }
+
+    /// Changes the code, and keeps the cause and the reasons.
+    #[must_use]
+    pub fn recode(self, code: Code) -> Error {
+        Error { code, ..self }
+    }
+
+    /// Adds a reason, which must not contain a secret. If memory is short, the error goes without it.
+    #[must_use]
+    #[cold]
+    pub fn because(mut self, text: impl Display) -> Error {
+        self.code.log_cause(&text);
+        self.try_add_reason(self.code, &text);
         self
     }
 
+    /// The reasons, oldest first.
+    pub fn reasons(&self) -> &[Reason] {
+        self.reasons.as_ref().map_or(&[], |reasons| &reasons[0])
+    }
+
+    fn try_add_reason(&mut self, code: Code, text: &dyn Display) -> Option<()> {
+        let mut written = FallibleString(String::new());
+        write!(written, "{text}").ok()?;
+        if self.reasons.is_none() {
+            let mut boxed = Vec::new();
+            boxed.try_reserve_exact(1).ok()?;
+            boxed.push(Vec::new());
+            self.reasons = boxed.try_into().ok();
+        }
+        let [reasons] = self.reasons.as_deref_mut()?;
+        reasons.try_reserve(1).ok()?;
+        reasons.push(Reason { code, text: written.0 });
+        Some(())
+    }
+}
+
+impl Code {
     /// Logs the cause of an error that reaches the caller in another way.
     pub fn log_cause(self, cause: impl Display) {
         if QUIET.get() {
@@ -418,7 +578,7 @@ thread_local! {
 }
 
 /// Errors and their causes.
-pub type Reasons = Vec<(Error, String)>;
+pub type Reasons = Vec<(Code, String)>;
 
 /// Runs `f`, and returns its result together with the causes that [`Error::because`] logged while it ran. If calls to
 /// this function are nested, the outer call also receives those causes.

@@ -1,7 +1,7 @@
 //! The error of a command: what went wrong, why, and what to do next. Libraries return it, and only `cli` prints it.
 
 use crate::codec::{DecodeResult, Field, Fields, Reader, Writer};
-use crate::error::Error;
+use crate::error::{Code, Error};
 use crate::hint::{Advice, Hint};
 use crate::output::Output;
 
@@ -144,7 +144,7 @@ impl Field for Failure {
         // Whatever a host sends, a failure stays a failure.
         let exit_code = Some(fields.take::<u32>("exit_code")?).filter(|code| (1..=3).contains(code));
         let error: Option<String> = fields.take("pkcs11_error")?;
-        let mut names = Error::ALL.iter().map(|known| known.name());
+        let mut names = Code::ALL.iter().map(|known| known.name());
         let output = fields.take::<Option<Output>>("output")?.map(Box::new);
         Ok(Failure {
             message: fields.take("message")?,

@@ -17,7 +17,7 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
-use strongroom_base::error::Error;
+use strongroom_base::error::Code;
 use strongroom_base::text::printable_lines;
 use strongroom_files::output::{FileSensitivity, NewFile};
 use strongroom_keyfile::pem;
@@ -268,10 +268,10 @@ fn prune_log(context: &mut Context, before: String, exported: &Path) -> CommandR
     context.name_answering_host()?;
     let log = describe_log(context)?;
     let ExportProof { first, tip, digest } =
-        ExportProof::from_export(export, log.key, log.first).map_err(|error| match error {
-            Error::ActionProhibited => Failure::new("The audit log was not pruned.")
+        ExportProof::from_export(export, log.key, log.first).map_err(|error| match error.code() {
+            Code::ActionProhibited => Failure::new("The audit log was not pruned.")
                 .hint("export the entries first with `strongroom audit export --out FILE`."),
-            other => other.into(),
+            _ => error.into(),
         })?;
     context.administer(PruneAuditLog { before, first, tip: (tip.sequence, tip.hash), digest })
 }

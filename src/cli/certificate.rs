@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::path::PathBuf;
 use std::time::SystemTime;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::format::hex;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::read::{self, KeyFileContent};
@@ -188,11 +188,11 @@ impl Run for CertificateCommand {
                 {
                     return Err(Failure::new("Nothing was deleted."));
                 }
-                session.destroy([found]).map_err(|error| match error {
-                    Error::ActionProhibited => {
+                session.destroy([found]).map_err(|error| match error.code() {
+                    Code::ActionProhibited => {
                         Failure::new("Only the user who imported it or an officer may delete it.")
                     }
-                    other => other.into(),
+                    _ => error.into(),
                 })?;
                 Ok(Output::message(
                     format!("{certificate} is deleted."),

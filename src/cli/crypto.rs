@@ -17,7 +17,7 @@ use serde_json::{Value as Json, json};
 use std::path::PathBuf;
 use std::rc::Rc;
 use streams::{InputOptions, OutputSink, decode_base64_argument, read_input_file};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::format;
 use strongroom_base::hint::hint;
 use strongroom_base::notices::{queue_notice, take_reasons};
@@ -216,7 +216,7 @@ impl OperationOptions {
         )?;
         let version = match (task.decrypt_with_any_version(context, &mut |part| sink.write(part)), decoded) {
             (Err(failure), Some(decoded))
-                if sink.length == 0 && failure.pkcs11_error != Some(Error::PinIncorrect.name()) =>
+                if sink.length == 0 && failure.pkcs11_error != Some(Code::PinIncorrect.name()) =>
             {
                 take_reasons();
                 let task = self.prepare_task(context, Purpose::Decrypt, (usage, None), decoded)?;
@@ -294,7 +294,7 @@ fn verify_signature(
     let decoded = signature::decode(supplied, format, mechanism, task.profile.curve)?;
     let signature = &decoded.raw;
     match task.verify(context, task.key, signature)? {
-        Err(Error::SignatureLenRange) if decoded.may_be_der => {
+        Err(error) if error == Error::SignatureLenRange && decoded.may_be_der => {
             Err(Failure::new("This signature is in DER, not in the raw PKCS#11 format.")
                 .hint("use --signature-format der, or leave the option out."))
         }
@@ -302,14 +302,14 @@ fn verify_signature(
             "The signature is valid.",
             json!({ "key": work.key.to_json(), "mechanism": mechanism.name, "valid": true }),
         )),
-        Err(error @ Error::SignatureInvalid) if session.current_user()?.is_none() => {
+        Err(error) if error == Error::SignatureInvalid && session.current_user()?.is_none() => {
             let next =
                 "if the key has earlier versions, or uses a non-default mechanism, log in with --user NAME.";
             Err(Failure::from(error).hint(next))
         }
         // Check whether another version of the rotated key created the signature. Skip this for long piped input, which
         // cannot be read a second time.
-        Err(error @ Error::SignatureInvalid) if !is_pipe => {
+        Err(error) if error == Error::SignatureInvalid && !is_pipe => {
             for other in versions::list_other_versions(&session, task.key)? {
                 if matches!(task.verify(context, other, signature), Ok(Ok(()))) {
                     take_reasons();

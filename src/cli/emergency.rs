@@ -6,7 +6,7 @@ use crate::identity::read_officer_credential;
 use crate::output::{CommandResult, Failure, Output, failure, usage};
 use crate::prompt;
 use serde_json::json;
-use strongroom_base::error::{Error, printable};
+use strongroom_base::error::{Code, Error, printable};
 use strongroom_base::hint::{Hint, hint};
 use strongroom_base::warning::print_stderr;
 use strongroom_model::Id;
@@ -91,14 +91,15 @@ impl Run for Emergency {
                 (token.force_unlock(&name, &credential), "unlock", format!("{name} is unlocked.").into())
             }
         };
-        let confirmation =
-            Confirmation::wait(&changed, || token.unconfirmed_members()).map_err(|error| match error {
-                Error::ArgumentsBad => Failure::new("There is nothing to remedy; nothing was changed."),
-                Error::PinIncorrect => {
+        let confirmation = Confirmation::wait(&changed, || token.unconfirmed_members()).map_err(|error| {
+            match error.code() {
+                Code::ArgumentsBad => Failure::new("There is nothing to remedy; nothing was changed."),
+                Code::PinIncorrect => {
                     Failure::new("The password is wrong; nothing was changed.").hint("try again.")
                 }
-                other => other.into(),
-            })?;
+                _ => error.into(),
+            }
+        })?;
         let output = confirmation.message(done, json!({ "act": act }));
         confirmation.finish(output)
     }
@@ -122,8 +123,9 @@ impl Emergency {
                       keys that were suspended, unshared or deleted.";
         self.confirm(effect, "its ID", &id.to_string())?;
         match token.discard_damaged_object(officer.access(), id) {
-            Ok(()) | Err(Error::Pending) => {}
-            Err(Error::ArgumentsBad | Error::DeviceError) => {
+            Ok(()) => {}
+            Err(error) if error == Error::Pending => {}
+            Err(error) if matches!(error.code(), Code::ArgumentsBad | Code::DeviceError) => {
                 return Err(failure!("{id} is not a damaged record that can be removed by itself; nothing was changed.")
                     .hint("if `strongroom verify` names it, restore a backup to a new location, or replace this host of the cluster."));
             }

@@ -280,11 +280,11 @@ fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientId
     };
     let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
     InvitingHost(&line.invitation).accept().map_err(|cause| match cause {
-        ConnectError::Refused(Error::PinIncorrect) => failure!(
+        ConnectError::Refused(error) if error == Error::PinIncorrect => failure!(
             "This enrolment line was already used, was cancelled, or was replaced by a newer one.{or_typo}"
         )
         .hint(another),
-        ConnectError::Refused(Error::PinExpired) => {
+        ConnectError::Refused(error) if error == Error::PinExpired => {
             Failure::new("This enrolment line has expired.").hint(another)
         }
         _ if cause.tls_auth_error() == Some(TlsAuthError::UnknownHost) => {

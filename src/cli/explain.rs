@@ -3,7 +3,7 @@
 use crate::context::{Context, Run};
 use crate::output::{CommandResult, Output, failure};
 use serde::Serialize;
-use strongroom_base::error::Error;
+use strongroom_base::error::Code;
 use strongroom_model::key_rule::Rule;
 
 #[derive(clap::Args)]
@@ -22,22 +22,22 @@ pub(crate) struct ErrorCodeRow {
     what_to_do: &'static str,
 }
 
-impl From<Error> for ErrorCodeRow {
-    fn from(error: Error) -> ErrorCodeRow {
+impl From<Code> for ErrorCodeRow {
+    fn from(error: Code) -> ErrorCodeRow {
         let number = format!("{:#x}", error.rv());
         ErrorCodeRow { name: error.name(), number, meaning: error.meaning(), what_to_do: error.remedy() }
     }
 }
 
 /// Returns the PKCS#11 error code with this name or number, or `None` if Strongroom has no such code.
-pub(crate) fn find_error_code(text: &str) -> Option<Error> {
+pub(crate) fn find_error_code(text: &str) -> Option<Code> {
     let number = match text.to_ascii_lowercase().strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16).ok(),
         None => text.parse().ok(),
     };
     let name = text.to_ascii_uppercase().replace('-', "_");
     let name = name.strip_prefix("CKR_").unwrap_or(&name);
-    Error::ALL
+    Code::ALL
         .iter()
         .find(|error| Some(error.rv()) == number || error.name().trim_start_matches("CKR_") == name)
         .copied()
@@ -45,34 +45,34 @@ pub(crate) fn find_error_code(text: &str) -> Option<Error> {
 
 /// Finds an error code within a program's error message, such as `rv = CKR_PIN_INCORRECT (0xa0)`, `PinIncorrect` or
 /// `C_Login: 160`.
-fn find_error_code_in_text(text: &str) -> Option<Error> {
+fn find_error_code_in_text(text: &str) -> Option<Code> {
     let words: Vec<&str> = text
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .filter(|word| !word.is_empty())
         .collect();
     let plain = |name: &str| name.trim_start_matches("CKR_").replace('_', "");
     let normalized = format!("_{}_", words.join("_").to_ascii_uppercase());
-    let is_named = |error: &&Error| {
+    let is_named = |error: &&Code| {
         let name = error.name().trim_start_matches("CKR_");
         // Match the error name in any of three spellings: `PinIncorrect`, `PIN incorrect` or `PIN_INCORRECT`.
         let is_word = words.iter().any(|word| plain(&word.to_ascii_uppercase()) == plain(name));
         is_word || name.contains('_') && normalized.contains(&format!("_{name}_"))
     };
     // The longest name wins: CKR_WRAPPING_KEY_HANDLE_INVALID contains the name of another code.
-    let named = Error::ALL.iter().filter(is_named).max_by_key(|error| error.name().len()).copied();
+    let named = Code::ALL.iter().filter(is_named).max_by_key(|error| error.name().len()).copied();
     named.or_else(|| words.iter().rev().find_map(|word| find_error_code(word)))
 }
 
 /// The key protection rules, grouped by the error code that they return.
-const RULES_BY_ERROR: [(Error, &[Rule]); 5] = [
+const RULES_BY_ERROR: [(Code, &[Rule]); 5] = [
     (
-        Error::KeyFunctionNotPermitted,
+        Code::KeyFunctionNotPermitted,
         &[Rule::ManagesOrWorks, Rule::RootOnlyDerives, Rule::NoData, Rule::NoCopyByCut],
     ),
-    (Error::KeyNotWrappable, &[Rule::MadeHere, Rule::NeedsLogin, Rule::GuardsStay, Rule::GuardsStayLater]),
-    (Error::WrappingKeySizeRange, &[Rule::AsStrong]),
-    (Error::AttributeReadOnly, &[Rule::NoNewUse, Rule::StaysMixed, Rule::RootStaysTold]),
-    (Error::TemplateInconsistent, &[Rule::UnwrapsOnce]),
+    (Code::KeyNotWrappable, &[Rule::MadeHere, Rule::NeedsLogin, Rule::GuardsStay, Rule::GuardsStayLater]),
+    (Code::WrappingKeySizeRange, &[Rule::AsStrong]),
+    (Code::AttributeReadOnly, &[Rule::NoNewUse, Rule::StaysMixed, Rule::RootStaysTold]),
+    (Code::TemplateInconsistent, &[Rule::UnwrapsOnce]),
 ];
 
 #[derive(Serialize)]
@@ -83,7 +83,7 @@ struct RuleRow {
 }
 
 /// Describes a PKCS#11 error code, and lists the key protection rules that can cause it.
-fn explain_code(error: Error) -> Output {
+fn explain_code(error: Code) -> Output {
     let rules = RULES_BY_ERROR.iter().find(|(code, _)| *code == error).map_or(&[][..], |(_, rules)| rules);
     let broken =
         rules.iter().map(|rule| RuleRow { rule: rule.description(), loosened_by: rule.switch().name() });
@@ -114,8 +114,8 @@ struct SummaryRow {
     meaning: &'static str,
 }
 
-fn list_codes(errors: &[Error]) -> Output {
-    let line = |error: &Error| {
+fn list_codes(errors: &[Code]) -> Output {
+    let line = |error: &Code| {
         let ErrorCodeRow { name, number, meaning, .. } = ErrorCodeRow::from(*error);
         SummaryRow { name, number, meaning }
     };
@@ -126,12 +126,12 @@ fn list_codes(errors: &[Error]) -> Output {
 impl Run for Explain {
     fn run(&self, _: &mut Context) -> CommandResult {
         if self.words.is_empty() {
-            return Ok(list_codes(Error::ALL));
+            return Ok(list_codes(Code::ALL));
         }
         let code = &self.words.join(" ");
         let part = code.to_ascii_uppercase().replace('-', "_");
-        let named: Vec<Error> =
-            Error::ALL.iter().filter(|error| error.name().contains(&part)).copied().collect();
+        let named: Vec<Code> =
+            Code::ALL.iter().filter(|error| error.name().contains(&part)).copied().collect();
         match (find_error_code(code), find_error_code_in_text(code)) {
             (Some(error), _) => Ok(explain_code(error)),
             (None, _) if !named.is_empty() => Ok(list_codes(&named)),
@@ -149,13 +149,13 @@ mod tests {
     #[test]
     fn error_code_is_found_in_program_output() {
         for (text, error) in [
-            ("error: PKCS11 function C_Login failed: rv = CKR_PIN_INCORRECT (0xa0)", Error::PinIncorrect),
-            ("pkcs11.exceptions.PinIncorrect", Error::PinIncorrect),
-            ("pkcs11: 0xA0: CKR_PIN_INCORRECT", Error::PinIncorrect),
-            ("Error: CKR_WRAPPING_KEY_HANDLE_INVALID:275", Error::WrappingKeyHandleInvalid),
-            ("PIN incorrect", Error::PinIncorrect),
-            ("C_Login returned 0x000000a4", Error::PinLocked),
-            ("C_Login: error 164", Error::PinLocked),
+            ("error: PKCS11 function C_Login failed: rv = CKR_PIN_INCORRECT (0xa0)", Code::PinIncorrect),
+            ("pkcs11.exceptions.PinIncorrect", Code::PinIncorrect),
+            ("pkcs11: 0xA0: CKR_PIN_INCORRECT", Code::PinIncorrect),
+            ("Error: CKR_WRAPPING_KEY_HANDLE_INVALID:275", Code::WrappingKeyHandleInvalid),
+            ("PIN incorrect", Code::PinIncorrect),
+            ("C_Login returned 0x000000a4", Code::PinLocked),
+            ("C_Login: error 164", Code::PinLocked),
         ] {
             assert_eq!(find_error_code_in_text(text), Some(error), "{text}");
         }

@@ -8,7 +8,7 @@ use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use std::path::PathBuf;
 use std::sync::Arc;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_model::config::Config;
 use strongroom_model::second_factor::SecondFactorStatus;
 use strongroom_token::{Access, ImportOutcome, Login, Token};
@@ -83,18 +83,18 @@ impl ReplicationDestination {
         let status = SecondFactorStatus { user: user.id, key: user.second_factor };
         let password =
             context.options.identity.add_second_factor_from(|| Ok(Some(status)), &name, password)?;
-        token.log_in(user.role, Some(&name), &password).map_err(|error| match error {
-            Error::PinIncorrect
+        token.log_in(user.role, Some(&name), &password).map_err(|error| match error.code() {
+            Code::PinIncorrect
                 if status.key.is_some() && context.options.identity.approver_key_files().is_empty() =>
             {
                 failure!("{name} has a second factor on the destination token.")
                     .hint("pass its key file with --approver-key.")
             }
-            Error::PinIncorrect => {
+            Code::PinIncorrect => {
                 failure!("The password of {name} on the destination token is wrong.")
             }
-            Error::PinLocked => failure!("{name} is locked on the destination token."),
-            other => other.into(),
+            Code::PinLocked => failure!("{name} is locked on the destination token."),
+            _ => error.into(),
         })
     }
 }
@@ -105,13 +105,13 @@ pub(crate) fn write_access(login: &Arc<Login>) -> Access<'_> {
 
 pub(crate) fn map_replication_error(what: &str) -> impl Fn(Error) -> Failure {
     let unchanged = format!("{what} was not replicated; nothing was changed.");
-    move |error| match error {
-        Error::ActionProhibited | Error::ArgumentsBad | Error::FunctionFailed => Failure::new(&*unchanged),
-        Error::UserNotLoggedIn | Error::ObjectHandleInvalid | Error::KeyHandleInvalid => Failure::new(
+    move |error| match error.code() {
+        Code::ActionProhibited | Code::ArgumentsBad | Code::FunctionFailed => Failure::new(&*unchanged),
+        Code::UserNotLoggedIn | Code::ObjectHandleInvalid | Code::KeyHandleInvalid => Failure::new(
             &*unchanged,
         )
         .hint("log in to both tokens as the object's owner or as an officer, with --user and --to-user."),
-        other => other.into(),
+        _ => error.into(),
     }
 }
 

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::notices::queue_notice;
 use strongroom_crypto::Secret;
 use strongroom_model::config::{PassphraseSource, SealConfig};
@@ -140,14 +140,15 @@ fn add_seal(context: &mut Context, config: &SealConfig) -> CommandResult {
     }
     let officer = context.log_in_officer(false)?;
     let number = context.require_ready_token()?.add_seal(officer.access(), config).map_err(|error| {
+        let code = error.code();
         let failure = map_user_change_error(context, error, "No seal was added");
-        match error {
-            Error::ActionProhibited | Error::ArgumentsBad => {
+        match code {
+            Code::ActionProhibited | Code::ArgumentsBad => {
                 failure.hint("run `strongroom seal status` to see the existing seals.")
             }
             // The token has already been unlocked, so `TokenNotRecognized` here refers to the file or credential being
             // added.
-            Error::TokenNotRecognized => Failure::new("No seal was added; nothing was changed.")
+            Code::TokenNotRecognized => Failure::new("No seal was added; nothing was changed.")
                 .hint("specify a passphrase file, key file or credential that you can read."),
             _ => failure,
         }
@@ -162,12 +163,13 @@ fn add_seal(context: &mut Context, config: &SealConfig) -> CommandResult {
 fn remove_seal(context: &mut Context, number: u32, force: bool) -> CommandResult {
     let officer = context.log_in_officer(false)?;
     context.require_ready_token()?.remove_seal(officer.access(), number, force).map_err(|error| {
+        let code = error.code();
         let failure = map_user_change_error(context, error, &format!("Seal {number} was not removed"));
-        match error {
-            Error::ActionProhibited => failure.hint(
+        match code {
+            Code::ActionProhibited => failure.hint(
                 "add another seal first; --force removes the seal in use, but never the last intact one.",
             ),
-            Error::ArgumentsBad => failure.hint("run `strongroom seal status` to see the existing seals."),
+            Code::ArgumentsBad => failure.hint("run `strongroom seal status` to see the existing seals."),
             _ => failure,
         }
     })?;
@@ -198,14 +200,15 @@ fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
     let new = new.map(read).transpose()?;
     let officer = context.log_in_officer(false)?;
     let rotated = context.require_ready_token()?.rotate_seal(officer.access(), new).map_err(|error| {
+        let code = error.code();
         let failure = map_user_change_error(context, error, "The seal was not rotated");
-        match error {
-            Error::ActionProhibited => failure.hint(
+        match code {
+            Code::ActionProhibited => failure.hint(
                 "add a new seal with `strongroom seal add`, switch every program's configuration to it, and then \
                  remove this seal with `strongroom seal remove`.",
             ),
-            Error::DeviceError => failure.hint("the seal's file may have a new key already: repeat the command, and keep a copy of the file."),
-            Error::DeviceMemory => Failure::new("The disk is full. The old seal still works, but its file may have a new key already.")
+            Code::DeviceError => failure.hint("the seal's file may have a new key already: repeat the command, and keep a copy of the file."),
+            Code::DeviceMemory => Failure::new("The disk is full. The old seal still works, but its file may have a new key already.")
                 .hint("free some space, repeat the command, and keep a copy of the file."),
             _ => failure,
         }

@@ -24,16 +24,21 @@ impl ChaChaStream {
     pub fn new(key: &[u8], nonce: &[u8], block: u64) -> Result<ChaChaStream> {
         // The data is only XORed with the key stream, whose input is the nonce.
         Probe::new("ChaCha20", key).message(nonce);
-        let wrong = Error::MechanismParamInvalid;
         let key = key.try_into().map_err(|_| Error::KeySizeRange)?;
         let mut stream = match nonce.len() {
             8 => ChaChaStream::Original(Box::new(ChaCha20Legacy::new(
                 key,
-                nonce.try_into().map_err(|_| wrong)?,
+                nonce.try_into().map_err(|_| Error::MechanismParamInvalid)?,
             ))),
-            12 => ChaChaStream::Ietf(Box::new(ChaCha20::new(key, nonce.try_into().map_err(|_| wrong)?))),
-            24 => ChaChaStream::Extended(Box::new(XChaCha20::new(key, nonce.try_into().map_err(|_| wrong)?))),
-            _ => return Err(wrong),
+            12 => ChaChaStream::Ietf(Box::new(ChaCha20::new(
+                key,
+                nonce.try_into().map_err(|_| Error::MechanismParamInvalid)?,
+            ))),
+            24 => ChaChaStream::Extended(Box::new(XChaCha20::new(
+                key,
+                nonce.try_into().map_err(|_| Error::MechanismParamInvalid)?,
+            ))),
+            _ => return Err(Error::MechanismParamInvalid),
         };
         let start = u128::from(block) * u128::from(BLOCK_SIZE);
         let sought = match &mut stream {
@@ -41,7 +46,7 @@ impl ChaChaStream {
             ChaChaStream::Ietf(stream) => stream.try_seek(start),
             ChaChaStream::Extended(stream) => stream.try_seek(start),
         };
-        sought.map(|()| stream).map_err(|_| wrong)
+        sought.map(|()| stream).map_err(|_| Error::MechanismParamInvalid)
     }
 
     /// Applies the key stream to `input`, and writes to `out` of the same length. Returns `DataLenRange` if the block

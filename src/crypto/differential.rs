@@ -339,7 +339,7 @@ fn ccm_agrees() {
             (13, 16, 65536, Error::DataLenRange),
         ] {
             let (nonce, plain, mut out) = (random_bytes(nonce), random_bytes(size), vec![0; size + tag]);
-            assert_eq!(aws_lc::aes::ccm::seal(&key, &nonce, &[], tag, &plain, &mut out), Err(error));
+            assert_eq!(aws_lc::aes::ccm::seal(&key, &nonce, &[], tag, &plain, &mut out), Err(error.clone()));
             assert_eq!(portable::aes::ccm::seal(&key, &nonce, &[], tag, &plain, &mut out), Err(error));
         }
     }

@@ -9,7 +9,7 @@ use crate::systemd::{
 };
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU8, Ordering};
-use strongroom_base::error::Error;
+use strongroom_base::error::Code;
 use strongroom_model::config::ClusterConfig;
 use strongroom_protocol::admin::report::{CommandResult, Failure, Output};
 use strongroom_replication as sync;
@@ -30,21 +30,21 @@ pub fn run_agent(
     monitor.map(|address| metrics_endpoint::serve(address, source)).transpose()?;
     service_log::start_service_log();
     migrate_log_in_background(token);
-    sync::run(token, config, &service, is_standby).map_err(|error| match error {
-        Error::ActionProhibited if token.was_removed_from_cluster().unwrap_or(false) => {
+    sync::run(token, config, &service, is_standby).map_err(|error| match error.code() {
+        Code::ActionProhibited if token.was_removed_from_cluster().unwrap_or(false) => {
             Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").hint(
                 "no action is needed, but you can disable this host's agent. To rejoin, run `strongroom \
                  cluster join` with a slot that has no token.",
             )
             .code(EXIT_NO_RESTART)
         }
-        Error::ActionProhibited => Failure::new("This token is not a member of a cluster.")
+        Code::ActionProhibited => Failure::new("This token is not a member of a cluster.")
             .hint("create a cluster with `strongroom cluster init`, or join an existing one with `cluster join`.")
             .code(EXIT_NO_RESTART),
-        Error::CantLock => Failure::new("Another agent is already replicating this token.")
+        Code::CantLock => Failure::new("Another agent is already replicating this token.")
             .hint("no action is needed. To replace the running agent, stop it first, or use --standby to take over \
              when it exits."),
-        other => other.into(),
+        _ => error.into(),
     })?;
     Ok(Output::silent())
 }

@@ -108,7 +108,11 @@ fn start_stale(config: &Config) {
     let paths = || config.slots.iter().map(|slot| slot.path.as_path());
     for path in paths() {
         if let Err(error) = revoke_lease(path) {
-            log::warn!("cannot tell other processes that {} starts stale: {}", path.display(), error.meaning());
+            log::warn!(
+                "cannot tell other processes that {} starts stale: {}",
+                path.display(),
+                error.meaning()
+            );
         }
     }
     let deadline = Instant::now() + LEASE_RENEWAL_TIMEOUT;

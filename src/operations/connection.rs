@@ -63,10 +63,10 @@ pub fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failur
         ),
         ConnectError::UnsupportedProtocol => failure!("The service {address} is older than this command.")
             .hint("restart the service with the installed version, or run the command as the service's account."),
-        ConnectError::Refused(Error::SlotIdInvalid) => {
+        ConnectError::Refused(error) if *error == Error::SlotIdInvalid => {
             failure!("The service {address} has no slot {}.", slot.service_slot)
                 .hint("correct service_slot in the configuration.")
         }
-        ConnectError::Refused(error) => (*error).into(),
+        ConnectError::Refused(error) => error.clone().into(),
     }
 }

@@ -241,12 +241,12 @@ pub(crate) unsafe fn write_attributes(list: *mut CK_ATTRIBUTE, values: Vec<Resul
             match &value {
                 Ok(value) => write_attribute(entry, value),
                 Err(error) => {
-                    write(&raw mut (*entry).ulValueLen, CK_UNAVAILABLE_INFORMATION).and(Err(*error))
+                    write(&raw mut (*entry).ulValueLen, CK_UNAVAILABLE_INFORMATION).and(Err(error.clone()))
                 }
             }
         };
         // SAFETY: the caller guarantees that `entry` is a valid attribute, and its type has already been read once.
-        trace::annotate_output(list, || unsafe { describe_result(entry, &written.and(value)) });
+        trace::annotate_output(list, || unsafe { describe_result(entry, &written.clone().and(value)) });
         result = result.and(written);
     }
     result

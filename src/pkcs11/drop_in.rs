@@ -2,7 +2,7 @@
 
 use super::memory::pad_with_spaces;
 use cryptoki_sys::*;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::config::{DropInSlot, is_drop_in};
 use strongroom_model::mechanism::{self, Mechanism};
 use strongroom_model::object::{Template, Value};
@@ -39,13 +39,13 @@ pub(crate) fn adapt_token_info(info: &mut CK_TOKEN_INFO, slot: &DropInSlot) {
 
 /// Returns the result code of a function that has failed.
 pub(crate) fn choose_code(function: &str, error: Error) -> CK_RV {
-    match (function, error) {
+    match (function, error.code()) {
         _ if !is_drop_in() => error.rv(),
         // With any other code, libp11 and p11-kit stop listing, and so lose the neighbouring tokens too.
-        ("C_GetTokenInfo", Error::DeviceError) => CKR_TOKEN_NOT_RECOGNIZED,
-        ("C_Logout", Error::UserNotLoggedIn) => CKR_OK,
-        ("C_SetPIN", Error::UserPinNotInitialized) => CKR_PIN_INCORRECT,
-        ("C_DeriveKey", Error::DataLenRange) => {
+        ("C_GetTokenInfo", Code::DeviceError) => CKR_TOKEN_NOT_RECOGNIZED,
+        ("C_Logout", Code::UserNotLoggedIn) => CKR_OK,
+        ("C_SetPIN", Code::UserPinNotInitialized) => CKR_PIN_INCORRECT,
+        ("C_DeriveKey", Code::DataLenRange) => {
             Error::FunctionFailed.because("the derived value is shorter than the key").rv()
         }
         _ => error.rv(),

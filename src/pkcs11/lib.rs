@@ -31,7 +31,7 @@ use cryptoki_sys::{CK_RV, CK_SESSION_HANDLE, CKR_GENERAL_ERROR, CKR_OK};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_crypto::guarded::heap;
 use strongroom_model::config;
 use strongroom_protocol::function::{Class, Function};
@@ -49,7 +49,7 @@ fn catch_to_rv(name: &str, f: impl FnOnce() -> Result<()>) -> CK_RV {
         Ok(Ok(())) => CKR_OK,
         Ok(Err(error)) => {
             log::debug!("{name}: {}", error.name());
-            if matches!(error, Error::KeyClosed) && remote::is_serving_client() {
+            if error.is(Cause::KeyClosed) && remote::is_serving_client() {
                 return remote::ServedCall::KEY_CLOSED;
             }
             drop_in::choose_code(name, error)

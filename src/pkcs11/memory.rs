@@ -16,7 +16,7 @@ use super::remote::{
 use super::{calls_are_intercepted, require_non_null, trace};
 use cryptoki_sys::CK_ULONG;
 use std::os::fd::AsRawFd;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_crypto::guarded::heap;
 use strongroom_session::OperationOutput;
@@ -175,7 +175,7 @@ pub(crate) unsafe fn with_output(
                 let slice = std::slice::from_raw_parts_mut(buffer, capacity);
                 let mut output = OperationOutput { buffer: Some(slice), length: 0 };
                 let result = f(std::slice::from_raw_parts(input, count), &mut output);
-                if matches!(result, Ok(()) | Err(Error::BufferTooSmall)) {
+                if matches!(Code::of_result(&result), None | Some(Code::BufferTooSmall)) {
                     buffer_length.write_unaligned(output.length as CK_ULONG);
                 }
                 return result;
@@ -218,7 +218,7 @@ unsafe fn with_any_output(
             if buffer.is_null() { None } else { Some(std::slice::from_raw_parts_mut(target, capacity)) };
         let mut output = OperationOutput { buffer: slice, length: 0 };
         let result = f(data, &mut output);
-        if matches!(result, Ok(()) | Err(Error::BufferTooSmall)) {
+        if matches!(Code::of_result(&result), None | Some(Code::BufferTooSmall)) {
             write(buffer_length, output.length as CK_ULONG)?;
         }
         if result.is_ok() && !buffer.is_null() && output.length > 0 {

@@ -211,7 +211,9 @@ pub(crate) unsafe fn read_mechanism_into(
         let row = row.and_then(|row| {
             read_params_into(params, row.params, input.pParameter.cast(), input.ulParameterLen).map(|()| row)
         });
-        trace::annotate_input(address, || trace_format::format_mechanism(&input, row.map(|_| &*params)));
+        trace::annotate_input(address, || {
+            trace_format::format_mechanism(&input, row.clone().map(|_| &*params))
+        });
         row
     }
 }

@@ -15,7 +15,7 @@ use std::cell::RefCell;
 use std::fmt::Write;
 use std::mem::ManuallyDrop;
 use std::time::Instant;
-use strongroom_base::error::{Error, Reasons, with_reasons};
+use strongroom_base::error::{Code, Reasons, with_reasons};
 use strongroom_base::time::since_epoch;
 use strongroom_session::tracer;
 
@@ -177,7 +177,7 @@ fn format_line(
         let comma = if index > 0 { ", " } else { "" };
         let _ = write!(text, "{comma}{}={}", argument.display_name(), argument.format_input(notes));
     }
-    let _ = match Error::name_of(code) {
+    let _ = match Code::name_of(code) {
         Some(name) => write!(text, ") = {name}"),
         None => write!(text, ") = {code:#x}"),
     };

@@ -7,7 +7,7 @@ use cryptoki_sys::CK_RV;
 use std::borrow::Cow;
 use std::io::{self, Read};
 use strongroom_base::AllocationCheck;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_base::released_words::ReleasedPhrase;
 
 /// The version byte of this protocol. p11-kit's protocol uses much lower values.
@@ -19,8 +19,8 @@ const FUTURE_VERSIONS: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
 
 /// Returns whether this reason says that a key is not open at the host that gave it. `is_flagged` is the response's field
 /// for that, which hosts of release 0.4.0 lack.
-pub fn is_closed_key_reason(is_flagged: bool, error: Error, reason: &str) -> bool {
-    error == Error::KeyFunctionNotPermitted && (is_flagged || ReleasedPhrase::ClosedKey.is_stated_by(reason))
+pub fn is_closed_key_reason(is_flagged: bool, code: Code, reason: &str) -> bool {
+    code == Code::KeyFunctionNotPermitted && (is_flagged || ReleasedPhrase::ClosedKey.is_stated_by(reason))
 }
 
 /// The first byte of a request to log a user out of all programs. The user's name follows. The response is the number

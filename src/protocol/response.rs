@@ -7,7 +7,7 @@ use crate::function::OperationSet;
 use crate::native::{MessageReader, MessageWriter, is_closed_key_reason};
 use crate::prefetch;
 use cryptoki_sys::CK_RV;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 
 const TRAILER_TAG_STATUS: usize = 1;
 const TRAILER_TAG_OBJECT: usize = 2;
@@ -35,7 +35,7 @@ pub struct Trailer<'a> {
     /// The session objects that the call created or changed.
     pub objects: Vec<TrailerObject<'a>>,
     /// Why the call was refused.
-    pub reasons: Vec<(Error, &'a str)>,
+    pub reasons: Vec<(Code, &'a str)>,
     /// The handles and encoded attributes of prefetched objects. [`prefetch`] validates them.
     pub prefetched_objects: Vec<(u64, &'a [u8])>,
     /// The slot's encoded mechanisms, if they were prefetched.
@@ -163,7 +163,7 @@ impl<'a> Trailer<'a> {
                     trailer.objects.push(TrailerObject { handle, is_private, sealed: field.0 });
                 }
                 TRAILER_TAG_REASON => {
-                    let error = Error::of(field.word()? as CK_RV);
+                    let error = Code::of(field.word()? as CK_RV);
                     trailer.reasons.push((error, str::from_utf8(field.0).map_err(|_| Error::DataInvalid)?));
                 }
                 TRAILER_TAG_PREFETCHED_OBJECT
@@ -256,7 +256,7 @@ mod tests {
                 ..Default::default()
             }),
             objects: vec![TrailerObject { handle: 7, is_private: true, sealed: b"sealed" }],
-            reasons: vec![(Error::KeyFunctionNotPermitted, "CKA_SIGN is false")],
+            reasons: vec![(Code::KeyFunctionNotPermitted, "CKA_SIGN is false")],
             prefetched_objects: vec![(8, b"attributes")],
             mechanisms: Some(b"mechanisms"),
             signature_length: Some(64),

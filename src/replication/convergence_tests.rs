@@ -18,7 +18,7 @@ use super::wire;
 use cryptoki_sys::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_base::seeded_rng::SeededRng;
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
@@ -131,7 +131,7 @@ impl<'a> Simulation<'a> {
                 // The password reset may be refused. This host may already have a user record that is escrowed under a
                 // new reset key, but not yet the officer record that holds that key.
                 let reset = self.reset_password_as_officer(host, name, &format!("reset-{}", self.revision));
-                assert!(matches!(reset, Ok(()) | Err(Error::ActionProhibited)), "{reset:?}");
+                assert!(matches!(Code::of_result(&reset), None | Some(Code::ActionProhibited)), "{reset:?}");
             }
             2 => {
                 let officer = self.log_in_officer(host);
@@ -177,7 +177,7 @@ impl<'a> Simulation<'a> {
             }
             // The password change may fail: the user may have been locked, or their password may have been changed in
             // the meantime by an officer or on another host.
-            Err(error) => assert!(matches!(error, Error::PinIncorrect | Error::PinLocked), "{error:?}"),
+            Err(error) => assert!(matches!(error.code(), Code::PinIncorrect | Code::PinLocked), "{error:?}"),
         }
     }
 
@@ -188,7 +188,7 @@ impl<'a> Simulation<'a> {
             // Deleting the officer may be refused, because this host may have received a newer token record, but not
             // yet the matching record of the logged-in officer.
             let deleted = token.delete_user(access_for_login(&officer), &name, false);
-            assert!(matches!(deleted, Ok(0) | Err(Error::ActionProhibited)), "{deleted:?}");
+            assert!([Ok(0), Err(Error::ActionProhibited)].contains(&deleted), "{deleted:?}");
         }
     }
 
@@ -237,7 +237,7 @@ impl<'a> Simulation<'a> {
             Error::ArgumentsBad,
         ];
         assert!(
-            result.is_ok() || result.err().is_some_and(|error| refused.contains(&error)),
+            result.is_ok() || result.as_ref().is_err_and(|error| refused.contains(error)),
             "{choice}: {result:?}"
         );
     }

@@ -216,7 +216,7 @@ pub(crate) async fn replicate(
         );
         let is_etcd_error = matches!(ended, ReplicationError::Etcd(_));
         let reason = match ended {
-            ReplicationError::Local(Error::DeviceMemory) => DISK_FULL_ERROR.to_owned(),
+            ReplicationError::Local(error) if error == Error::DeviceMemory => DISK_FULL_ERROR.to_owned(),
             ReplicationError::Local(error) if state.host.member.is_valid() => error.meaning().to_owned(),
             // The token file was recreated, or now belongs to another cluster.
             ReplicationError::Local(error) => return Err(error),

@@ -18,7 +18,7 @@ use std::time::Duration;
 use strongroom_base::codec::{
     DecodeError, DecodeLimits, DecodeResult as Outcome, Field, Fields, Reader, Writer,
 };
-use strongroom_base::error::{Error, Result, with_reasons};
+use strongroom_base::error::{Cause, Code, Error, Result, with_reasons};
 use strongroom_client::transport::stream::Stream;
 use strongroom_crypto::guarded::heap;
 use strongroom_protocol::admin::envelope::ADMINISTRATIVE_CALLS;
@@ -172,20 +172,21 @@ impl ServedConnection<'_> {
                 let logged_in =
                     || matches!(self.session.as_ref().map(LocalSession::current_login), Some(Ok(Some(_))));
                 let reasons =
-                    if is_caused_by_caller_input(error) && logged_in() { reasons } else { Vec::new() };
-                match error {
-                    Error::KeyClosed => write(&[("error", &error), ("reasons", &reasons), ("closed", &true)]),
-                    _ => write(&[("error", &error), ("reasons", &reasons)]),
+                    if is_caused_by_caller_input(error.code()) && logged_in() { reasons } else { Vec::new() };
+                let code = error.code();
+                match error.is(Cause::KeyClosed) {
+                    true => write(&[("error", &code), ("reasons", &reasons), ("closed", &true)]),
+                    false => write(&[("error", &code), ("reasons", &reasons)]),
                 }
             }
             Ok(RequestOutcome::Declined) => write(&[("declined", &true)]),
             Ok(RequestOutcome::SentAway) => {
-                let error = Error::TokenNotPresent;
+                let error = Code::TokenNotPresent;
                 write(&[("error", &error), ("reasons", &vec![(error, self.gate.refusal())])]);
             }
             Ok(RequestOutcome::None) => return Ok(Vec::new()),
             Err(DecodeError::Unknown(name)) => write(&[("unknown", &name)]),
-            Err(DecodeError::TooLarge) => write(&[("error", &Error::HostMemory)]),
+            Err(DecodeError::TooLarge) => write(&[("error", &Code::HostMemory)]),
             Err(DecodeError::Malformed) => {
                 return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request"));
             }

@@ -11,7 +11,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::{Registry, Unit};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use strongroom_base::error::Error;
+use strongroom_base::error::Code;
 use strongroom_model::Purpose;
 use strongroom_protocol::function::{Class, Function};
 
@@ -162,8 +162,8 @@ impl EncodeMetric for Latencies {
 #[derive(Default)]
 pub(crate) struct CallStatistics {
     latencies: Latencies,
-    /// In the order of [`Error::ALL`].
-    errors: CounterArray<{ Error::ALL.len() }>,
+    /// In the order of [`Code::ALL`].
+    errors: CounterArray<{ Code::ALL.len() }>,
     failed_logins: CounterArray<{ LoginFailure::LABELS.len() }>,
 }
 
@@ -176,7 +176,7 @@ impl CallStatistics {
     }
 
     pub(crate) fn record_error(&self, kind: CallKind, code: CK_RV) {
-        self.errors.increase(Error::of(code) as usize, 1);
+        self.errors.increase(Code::of(code) as usize, 1);
         if let Some(failure) = LoginFailure::of(kind, code) {
             self.failed_logins.increase(failure as usize, 1);
         }
@@ -194,8 +194,8 @@ impl CallStatistics {
         let reasons = LoginFailure::LABELS.into_iter().zip(self.failed_logins.values());
         service.register("failed_logins", "Logins that failed, by reason", counter_family("reason", reasons));
         // `CKR_BUFFER_TOO_SMALL` is a length query, not a failure.
-        let errors = Error::ALL.iter().zip(self.errors.values());
-        let errors = errors.filter(|(error, _)| **error != Error::BufferTooSmall);
+        let errors = Code::ALL.iter().zip(self.errors.values());
+        let errors = errors.filter(|(error, _)| **error != Code::BufferTooSmall);
         let errors = counter_family("code", errors.map(|(error, count)| (error.name(), count)));
         service.register("errors", "Calls that returned an error, by PKCS#11 return value", errors);
         let help = "Time that the service took for a call, without the network";

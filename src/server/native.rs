@@ -150,7 +150,7 @@ fn handle_requests(
         (ReceiveBuffer::new(heap::check_allocation), MessageWriter::default());
     let mut batches = Batches::new(gate);
     while let Some(message) = incoming.read_message(&mut *stream, max_length)? {
-        if !message.is_ok_and(|message| batches.try_begin(message)) {
+        if !message.as_ref().is_ok_and(|message| batches.try_begin(message)) {
             let request = message.and_then(Request::read);
             match batches.admit(request.as_ref().ok(), &mut responses) {
                 BatchAdmission::Execute(_running) => respond(request, executor, client, &mut responses)?,
@@ -187,8 +187,8 @@ fn respond(
     });
     let (name, code) = match result {
         Ok(result) => result,
-        Err(Error::HostMemory) => ("", responses.write_error(Error::HostMemory)),
-        Err(Error::DeviceRemoved) => return Err(ErrorKind::ConnectionReset.into()),
+        Err(error) if error == Error::HostMemory => ("", responses.write_error(Error::HostMemory)),
+        Err(error) if error == Error::DeviceRemoved => return Err(ErrorKind::ConnectionReset.into()),
         Err(_) => return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request")),
     };
     client.counts().record_call(CallKind::of_function(name), code);

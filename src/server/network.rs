@@ -253,7 +253,7 @@ fn enroll(token: &Token, code: &EnrolmentCode, key: &IdentityKey, from: IpAddr) 
                 ("addresses", &addresses),
             ]);
         }
-        Err(error) => response.fields(&[("error", &error)]),
+        Err(error) => response.fields(&[("error", &error.code())]),
     }
     response.finish()
 }

@@ -7,7 +7,7 @@
 use super::library::Library;
 use super::slot::LocalSlot;
 use std::sync::atomic::{AtomicU64, Ordering};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
 use strongroom_model::Id;
 use strongroom_model::config::SlotConfig;
@@ -63,13 +63,16 @@ impl ApplicationHost {
         for token in self.tokens.iter().filter(|token| only_slot.is_none_or(|id| id == token.config().id)) {
             let user = token.user(name);
             // The packages probe the service with an empty name. A host that is still joining has no users yet.
-            if matches!(user, Err(Error::DeviceError)) && !name.is_empty() && !token.awaits_first_sync() {
+            if Code::of_result(&user) == Some(Code::DeviceError)
+                && !name.is_empty()
+                && !token.awaits_first_sync()
+            {
                 ended = Err(Error::DeviceError);
             }
             let Ok(Some(user)) = user else { continue };
             match token.log_out_everywhere(user.id) {
                 // The logout is stored, but only on a host that is being removed.
-                Err(Error::Pending) => ended = ended.and(Err(Error::Pending)),
+                Err(error) if error == Error::Pending => ended = ended.and(Err(Error::Pending)),
                 // If the logout cannot be stored but the token has no enrolled remote clients, only warn. Such a token
                 // has issued no login tickets, so no client can resume its login.
                 Err(error) if token.client_ids()?.is_empty() => log::warn!(

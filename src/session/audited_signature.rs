@@ -120,10 +120,10 @@ impl Resumable for AuditedSignature {
     }
 
     fn load(&mut self, saved: &[u8]) -> Result<()> {
-        let invalid = Error::SavedStateInvalid;
-        let (length, states) = saved.split_first_chunk().ok_or(invalid)?;
-        let (hash_state, signer) = states.split_at_checked(usize::from_le_bytes(*length)).ok_or(invalid)?;
+        let (length, states) = saved.split_first_chunk().ok_or(Error::SavedStateInvalid)?;
+        let (hash_state, signer) =
+            states.split_at_checked(usize::from_le_bytes(*length)).ok_or(Error::SavedStateInvalid)?;
         self.input_hash.load(hash_state)?;
-        self.signer.resumable().ok_or(invalid)?.load(signer)
+        self.signer.resumable().ok_or(Error::SavedStateInvalid)?.load(signer)
     }
 }

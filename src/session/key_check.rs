@@ -15,7 +15,7 @@ use super::state::{OpenSession, SessionState};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_base::lock::MutexGuard;
 use strongroom_model::mechanism::{Key, Params};
 use strongroom_token::{KeyUse, UsableKey};
@@ -64,18 +64,18 @@ pub(super) fn look_up_key<T>(
 
 /// Returns whether an error means that the token is unavailable, rather than that the key is unusable. A token that was
 /// open is `TokenNotRecognized` only after it was erased.
-fn is_token_unavailable(session: &OpenSession, error: Error) -> bool {
-    if error == Error::DeviceError {
+fn is_token_unavailable(session: &OpenSession, error: &Error) -> bool {
+    if *error == Error::DeviceError {
         // If the token can be read, it is the key's own record that cannot.
         return !session.slot.token.is_readable();
     }
     matches!(
-        error,
-        Error::DeviceRemoved
-            | Error::DeviceMemory
-            | Error::FunctionFailed
-            | Error::HostMemory
-            | Error::TokenWriteProtected
+        error.code(),
+        Code::DeviceRemoved
+            | Code::DeviceMemory
+            | Code::FunctionFailed
+            | Code::HostMemory
+            | Code::TokenWriteProtected
     )
 }
 
@@ -105,7 +105,7 @@ fn revalidate_key(
     {
         // The operation may continue while the token is unavailable, but only if no audit entry is due. An audited key
         // must not be used without its entry.
-        Err(error) if is_token_unavailable(session, error) && (covered || last_entry.is_none()) => {
+        Err(error) if is_token_unavailable(session, &error) && (covered || last_entry.is_none()) => {
             return Ok(Revalidation::TokenUnavailable);
         }
         found => found?,

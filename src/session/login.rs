@@ -46,7 +46,7 @@ fn resume_or_log_in(
     let resume = || inherited.resume(token, name, Some(pin));
     match resume()?.map_or_else(|| token.log_in(Role::User, name, pin), Ok) {
         // The password may have changed just now.
-        Err(Error::PinIncorrect) => resume()?.ok_or(Error::PinIncorrect),
+        Err(error) if error == Error::PinIncorrect => resume()?.ok_or(Error::PinIncorrect),
         result => result,
     }
 }

@@ -10,7 +10,7 @@ use super::running::{MessageOperation, MessageProgress, OperationContext, Operat
 use super::state::OpenSession;
 use std::sync::Arc;
 use std::time::Instant;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::{Direction, Secret};
 use strongroom_model::mechanism::{Key, MessageParams, MessageParamsType, Params, Transform};
 use strongroom_token::Guardable;
@@ -262,7 +262,11 @@ impl Library {
         let messages = state.operations.active_operation(purpose)?.messages()?;
         let mut work = messages.current.take().ok_or(Error::OperationNotInitialized)?;
         let result = step(&mut work, &mut messages.progress);
-        if matches!(result, Ok(None) | Err(Error::BufferTooSmall)) || (result.is_ok() && !last) {
+        let stays_active = match &result {
+            Ok(output) => output.is_none() || !last,
+            Err(error) => error.code() == Code::BufferTooSmall,
+        };
+        if stays_active {
             messages.current = Some(work);
         }
         result

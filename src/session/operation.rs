@@ -33,26 +33,25 @@ fn create_context(
     params: Params,
     key: Arc<Key>,
 ) -> Result<OperationContext> {
-    let unsupported = Error::MechanismInvalid;
     Ok(match purpose {
-        Purpose::Encrypt => OperationContext::Transform(mechanism.cipher.ok_or(unsupported)?(
+        Purpose::Encrypt => OperationContext::Transform(mechanism.cipher.ok_or(Error::MechanismInvalid)?(
             key,
             params,
             Direction::Encrypt,
         )?),
-        Purpose::Decrypt => OperationContext::Transform(mechanism.cipher.ok_or(unsupported)?(
+        Purpose::Decrypt => OperationContext::Transform(mechanism.cipher.ok_or(Error::MechanismInvalid)?(
             key,
             params,
             Direction::Decrypt,
         )?),
         Purpose::Sign | Purpose::SignRecover => {
-            OperationContext::Transform(mechanism.sign.ok_or(unsupported)?(key, params)?)
+            OperationContext::Transform(mechanism.sign.ok_or(Error::MechanismInvalid)?(key, params)?)
         }
         Purpose::Verify | Purpose::VerifySignature => {
-            OperationContext::Verifier(mechanism.verify.ok_or(unsupported)?(key, params)?)
+            OperationContext::Verifier(mechanism.verify.ok_or(Error::MechanismInvalid)?(key, params)?)
         }
         Purpose::VerifyRecover => {
-            OperationContext::Transform(mechanism.recover.ok_or(unsupported)?(key, params)?)
+            OperationContext::Transform(mechanism.recover.ok_or(Error::MechanismInvalid)?(key, params)?)
         }
         Purpose::MessageEncrypt | Purpose::MessageDecrypt => {
             OperationContext::Messages(Box::new(MessageOperation::new(Params::None, key)))
@@ -60,11 +59,11 @@ fn create_context(
         // Create and discard a signer, so that an invalid mechanism parameter fails at C_MessageSignInit rather than at
         // the first message.
         Purpose::MessageSign => {
-            mechanism.sign.ok_or(unsupported)?(Arc::clone(&key), params.clone())?;
+            mechanism.sign.ok_or(Error::MechanismInvalid)?(Arc::clone(&key), params.clone())?;
             OperationContext::Messages(Box::new(MessageOperation::new(params, key)))
         }
         Purpose::MessageVerify => {
-            mechanism.verify.ok_or(unsupported)?(Arc::clone(&key), params.clone())?;
+            mechanism.verify.ok_or(Error::MechanismInvalid)?(Arc::clone(&key), params.clone())?;
             OperationContext::Messages(Box::new(MessageOperation::new(params, key)))
         }
         Purpose::Digest => return Err(Error::GeneralError),

@@ -21,13 +21,13 @@ pub fn log_in_with<T>(
         Err(reason) => return resume()?.ok_or_else(|| report(Error::FunctionFailed, &reason)),
     };
     let refusal = match log_in(&pin) {
-        Err(error @ Error::PinIncorrect) if pin.trim_ascii().len() < pin.len() => {
+        Err(error) if error == Error::PinIncorrect && pin.trim_ascii().len() < pin.len() => {
             report(error, "its PIN was refused, and begins or ends with white space")
         }
-        Err(error @ Error::PinIncorrect) => {
+        Err(error) if error == Error::PinIncorrect => {
             report(error, "its PIN was refused; it must have a crypto user's current password")
         }
-        Err(error @ Error::PinLocked) => error,
+        Err(error) if error == Error::PinLocked => error,
         result => return result,
     };
     resume()?.ok_or(refusal)

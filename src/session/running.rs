@@ -9,7 +9,7 @@ use super::Purpose;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::Instant;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::resumable::Resumable;
 use strongroom_model::mechanism::{Key, Mechanism, Params, Transform, Verifier};
 use strongroom_model::token::Handle;
@@ -563,9 +563,8 @@ impl SessionOperations {
         let continues = match &result {
             // A length query (`Ok(None)`) or a too-small buffer leaves the operation active, so that the caller can
             // repeat the call.
-            Ok(None) | Err(Error::BufferTooSmall) => true,
-            Ok(Some(_)) => !ends,
-            Err(_) => false,
+            Ok(output) => output.is_none() || !ends,
+            Err(error) => error.code() == Code::BufferTooSmall,
         };
         if continues {
             operation.phase = OperationPhase::Active;

@@ -30,7 +30,7 @@ use super::state::OpenSession;
 use once_cell::sync::OnceCell;
 use std::sync::Arc;
 use std::time::Instant;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::{Secret, random};
 use strongroom_model::mechanism::{Key, find};
@@ -120,11 +120,12 @@ impl Library {
                 session.check_fips_approval(&wanted.as_fips_service(None))?;
                 ActiveOperation::new_digest(origin, params)?
             } else {
-                let key = session.key_for_use(&login, saved.key, &wanted).map_err(|error| match error {
-                    // The handle was valid when the state was saved, so report that the key has changed.
-                    Error::KeyHandleInvalid => Error::KeyChanged,
-                    other => other,
-                })?;
+                let key =
+                    session.key_for_use(&login, saved.key, &wanted).map_err(|error| match error.code() {
+                        // The handle was valid when the state was saved, so report that the key has changed.
+                        Code::KeyHandleInvalid => error.recode(Code::KeyChanged),
+                        _ => error,
+                    })?;
                 // A state from before the key was audited lacks the hash of the data for the entry.
                 let lacks_hash = !saved.audits_at_end && is_audited_signature(saved.purpose, &key);
                 if fingerprint(&key) != saved.fingerprint {
@@ -154,12 +155,12 @@ impl Library {
     }
 
     fn decrypt_state(&self, session: &OpenSession, bytes: &[u8]) -> Result<Secret> {
-        let invalid = Error::SavedStateInvalid;
-        let (nonce, sealed) = bytes.split_at_checked(NONCE_LENGTH).ok_or(invalid)?;
-        let mut body = Secret::zeroed(sealed.len().checked_sub(GCM_TAG_LENGTH).ok_or(invalid)?);
+        let (nonce, sealed) = bytes.split_at_checked(NONCE_LENGTH).ok_or(Error::SavedStateInvalid)?;
+        let mut body =
+            Secret::zeroed(sealed.len().checked_sub(GCM_TAG_LENGTH).ok_or(Error::SavedStateInvalid)?);
         state_encryption_key()?
             .open(nonce, &self.state_associated_data(session), GCM_TAG_LENGTH, sealed, &mut body)
-            .map_err(|_| invalid)?;
+            .map_err(|_| Error::SavedStateInvalid)?;
         Ok(body)
     }
 

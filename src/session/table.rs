@@ -218,7 +218,7 @@ impl<T: Default> SessionTable<T> {
             }
             // A thread of the parent process held the cell's lock during the fork, so it will never be released. Close
             // the session and leak the cell.
-            Err(Error::FunctionFailed) => {
+            Err(error) if error == Error::FunctionFailed => {
                 let once = cell.handle.compare_exchange(handle, 0, Ordering::AcqRel, Ordering::Relaxed);
                 once.map_err(|_| Error::SessionHandleInvalid)?;
             }

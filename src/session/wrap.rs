@@ -7,7 +7,7 @@ use super::running::OperationOutput;
 use super::state::OpenSession;
 use cryptoki_sys::*;
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::flows::payload::WrappableKey;
 use strongroom_model::mechanism::{Key, Mechanism, MessageParams, Params};
@@ -53,9 +53,9 @@ impl<'a> AuthorizedWrap<'a> {
     }
 
     fn wrap_key_bytes(&self, params: Params) -> Result<Secret> {
-        self.plain.wrap(self.wrapping.key_without_audit(), params).map_err(|error| match error {
-            Error::DataLenRange => Error::KeySizeRange,
-            other => to_wrapping_key_error(other),
+        self.plain.wrap(self.wrapping.key_without_audit(), params).map_err(|error| match error.code() {
+            Code::DataLenRange => error.recode(Code::KeySizeRange),
+            _ => to_wrapping_key_error(error),
         })
     }
 
@@ -108,7 +108,7 @@ impl Library {
         let result = self.wrap_key_authenticated(session, wrapping, message, aad, &mut body);
         let length = body.length;
         output.length = length + tag;
-        if let (Ok(true), Some(buffer)) = (result, &mut output.buffer) {
+        if let (Ok(true), Some(buffer)) = (&result, &mut output.buffer) {
             buffer[length..length + tag].copy_from_slice(&message.tag);
         }
         result

@@ -67,7 +67,7 @@ impl Store {
         checked.take_if(|(last, _)| *last != number);
         let (_, bucket) =
             checked.get_or_insert_with(|| (number, digest::check_bucket(connection, digest, id)));
-        let bucket = bucket.as_ref().map_err(|error| *error)?;
+        let bucket = bucket.as_ref().map_err(Error::clone)?;
         let Some((record, element, row_id)) = select_record_with_row_id(connection, kind, id)? else {
             digest::check_record_is_absent(connection, kind, id)?;
             return Ok(None);
@@ -125,7 +125,7 @@ impl Store {
 /// Maps a tampered record (`DeviceError`) to `None`, so that listings skip it. Other errors are passed on.
 pub fn skip_if_tampered<T>(row: Result<Option<T>>) -> Result<Option<T>> {
     match row {
-        Err(Error::DeviceError) => Ok(None),
+        Err(error) if error == Error::DeviceError => Ok(None),
         other => other,
     }
 }

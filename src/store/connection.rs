@@ -18,7 +18,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_base::lock::{Rank, RwLock};
 pub(crate) use strongroom_base::path::file_error as io_error;
 
@@ -97,8 +97,8 @@ pub(crate) fn sql_error(error: rusqlite::Error) -> Error {
         }
         _ => Error::DeviceError,
     };
-    match mapped {
-        Error::DeviceMemory => disk_full_error("token file: the disk is full"),
+    match mapped.code() {
+        Code::DeviceMemory => disk_full_error("token file: the disk is full"),
         _ => mapped.because(format_args!("token file: {error}")),
     }
 }

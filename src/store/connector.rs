@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use strongroom_base::directory::HeldDirectory;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_base::path::parent_directory;
 use strongroom_model::config::SlotConfig;
 
@@ -70,8 +70,8 @@ impl Connector {
         location::check_location_is_safe(config)?;
         let mut connector = Connector::for_slot(config);
         for _ in 0..MAX_OPEN_ATTEMPTS {
-            let reader = connector.reader().map_err(|error| match error {
-                Error::TokenNotRecognized | Error::DeviceRemoved => error,
+            let reader = connector.reader().map_err(|error| match error.code() {
+                Code::TokenNotRecognized | Code::DeviceRemoved => error,
                 _ => Error::TokenNotRecognized.because(format_args!(
                     "{}: the token file cannot be opened",
                     connector.config.path.display()

@@ -69,8 +69,8 @@ impl CommitSignal {
     fn wait(&self) -> Result<()> {
         let mut result = locked(&self.result);
         loop {
-            if let Some(result) = *result {
-                return result;
+            if let Some(result) = &*result {
+                return result.clone();
             }
             result = self.ready.wait(result).unwrap_or_else(PoisonError::into_inner);
         }

@@ -127,13 +127,12 @@ fn judge(token: &Path, config: &SlotConfig) -> Result<WalVerdict> {
         return Ok(WalVerdict::MayBeApplied);
     }
     let (alone_keys, wal_keys) = (key_slot::unseal(&alone, config), key_slot::unseal(&with_wal, config));
-    let with_wal =
-        wal_keys.as_ref().map_err(|error| *error).and_then(|keys| TokenView::open(&with_wal, keys));
+    let with_wal = wal_keys.as_ref().map_err(Error::clone).and_then(|keys| TokenView::open(&with_wal, keys));
     // If the seal key was rotated, it opens only one of the two, but the keys behind it are the same.
-    let keys = alone_keys.as_ref().or(wal_keys.as_ref()).map_err(|error| *error)?;
+    let keys = alone_keys.as_ref().or(wal_keys.as_ref()).map_err(Error::clone)?;
     let evidence = match TokenView::open(&alone, keys) {
         Ok(alone) => compare(&alone, with_wal.as_ref().ok())?,
-        Err(_) => compare_without_keys(&alone, with_wal.as_ref().map_err(|error| *error)?)?,
+        Err(_) => compare_without_keys(&alone, with_wal.as_ref().map_err(Error::clone)?)?,
     };
     match evidence {
         Some(evidence) => Ok(WalVerdict::Foreign(evidence)),
@@ -191,7 +190,7 @@ impl<'a> TokenView<'a> {
     fn is_sound(&self) -> Result<bool> {
         let report = verify::verify(self.connection, self.keys, &mut |_, _| {});
         match report.and_then(|report| Ok(report.faults.is_empty() && self.is_audit_log_whole()?)) {
-            Err(Error::HostMemory) => Err(Error::HostMemory),
+            Err(error) if error == Error::HostMemory => Err(Error::HostMemory),
             is_sound => Ok(is_sound.unwrap_or(false)),
         }
     }

@@ -17,7 +17,7 @@ use std::io::ErrorKind;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 
 /// The number of bytes of reserved disk space that are released at a time. Updating one failed-login counter needs two
 /// to four such chunks.
@@ -179,7 +179,14 @@ impl Store {
             // When there is no space for the WAL or WAL index, SQLite may report an I/O or read-only error instead of
             // disk-full. All three errors are therefore treated as a possibly full disk.
             let error = match self.write_unbatched(&mut f) {
-                Err(error @ (Error::DeviceMemory | Error::DeviceError | Error::TokenWriteProtected)) => error,
+                Err(error)
+                    if matches!(
+                        error.code(),
+                        Code::DeviceMemory | Code::DeviceError | Code::TokenWriteProtected
+                    ) =>
+                {
+                    error
+                }
                 other => return other,
             };
             let reserve = self.connector.disk_reserve();

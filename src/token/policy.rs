@@ -15,7 +15,7 @@ use Operation::*;
 use PolicyTarget::*;
 use cryptoki_sys::*;
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::Object;
@@ -101,7 +101,7 @@ pub(crate) enum PolicyTarget {
     Token,
 }
 
-type RuleResult = std::result::Result<(), Error>;
+type RuleResult = std::result::Result<(), Code>;
 
 struct PolicyRow {
     operations: &'static [Operation],
@@ -121,13 +121,13 @@ const fn row(
 
 const YES: RuleResult = Ok(());
 /// The object is invisible to this caller.
-const HIDDEN: RuleResult = Err(Error::ObjectHandleInvalid);
-const LOGIN: RuleResult = Err(Error::UserNotLoggedIn);
-const FORBIDDEN: RuleResult = Err(Error::ActionProhibited);
-const NO_USE: RuleResult = Err(Error::KeyFunctionNotPermitted);
-const NO_READ: RuleResult = Err(Error::AttributeSensitive);
+const HIDDEN: RuleResult = Err(Code::ObjectHandleInvalid);
+const LOGIN: RuleResult = Err(Code::UserNotLoggedIn);
+const FORBIDDEN: RuleResult = Err(Code::ActionProhibited);
+const NO_USE: RuleResult = Err(Code::KeyFunctionNotPermitted);
+const NO_READ: RuleResult = Err(Code::AttributeSensitive);
 /// CKR_KEY_NOT_WRAPPABLE: the key is extractable, but not for this caller.
-const NO_WRAP: RuleResult = Err(Error::KeyNotWrappable);
+const NO_WRAP: RuleResult = Err(Code::KeyNotWrappable);
 
 const PUBLIC: &[PolicyTarget] = &[SessionPublic, TokenPublic];
 const PRIVATE: &[PolicyTarget] = &[SessionPrivate, TokenPrivate];
@@ -234,7 +234,7 @@ impl PolicyTarget {
 /// because every use of a key needs several.
 static VERDICTS: [[[RuleResult; PRINCIPAL_COUNT]; Token as usize + 1]; ManageSeal as usize + 1] = {
     let mut verdicts =
-        [[[Err(Error::GeneralError); PRINCIPAL_COUNT]; Token as usize + 1]; ManageSeal as usize + 1];
+        [[[Err(Code::GeneralError); PRINCIPAL_COUNT]; Token as usize + 1]; ManageSeal as usize + 1];
     let mut rest = POLICY_TABLE;
     while let [row, after @ ..] = rest {
         let mut operations = row.operations;
@@ -256,8 +256,8 @@ fn look_up_verdict(who: Principal, operation: Operation, target: PolicyTarget) -
 }
 
 /// Like [`look_up_verdict`], with a reason where other tokens would allow the call.
-fn check_verdict(who: Principal, operation: Operation, target: PolicyTarget) -> RuleResult {
-    look_up_verdict(who, operation, target).map_err(|error| match (who, target) {
+fn check_verdict(who: Principal, operation: Operation, target: PolicyTarget) -> Result<()> {
+    look_up_verdict(who, operation, target).map_err(Error::new).map_err(|error| match (who, target) {
         _ if !operation.is_write() => error,
         (Principal::Anonymous, TokenPublic) => {
             error.because("writing a token object needs a login, even if it is public")
@@ -351,7 +351,7 @@ pub(crate) fn may_access_record(
 
 /// Checks that the caller may perform a management operation on the token or its users.
 pub(crate) fn may_manage(access: Access<'_>, operation: Operation) -> Result<()> {
-    look_up_verdict(principal_for_login(access.login), operation, Token)?;
+    look_up_verdict(principal_for_login(access.login), operation, Token).map_err(Error::new)?;
     check_session_writable(access, operation, Token)
 }
 

@@ -8,7 +8,7 @@ use crate::replica::majority::{PendingWrite, QuorumReachability, quorum_reachabi
 use crate::replica::write_fence::check_not_fenced;
 use crate::{Token, write_tokens};
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Code, Error, Result, without_error_logging};
 use strongroom_model::config::{ClusterConfig, Durability};
 use strongroom_store::{
     CommitMode, RecordHeader, RecordKind, ReplicationOutcome, Store, WriteTransaction, sync_lock,
@@ -120,7 +120,7 @@ impl Token {
             let result = f(change)?;
             // A change that is not replicated needs no quorum.
             if change.has_outgoing_changes() {
-                pending_write.as_ref().map_err(|error| *error)?;
+                pending_write.as_ref().map_err(Error::clone)?;
             }
             Ok(result)
         })?;
@@ -264,7 +264,7 @@ fn check_replicated(outcome: ReplicationOutcome) -> Result<()> {
 /// will attempt again.
 pub(crate) fn ignore_disk_full(written: Result<()>) -> Result<()> {
     match written {
-        Err(Error::DeviceMemory) => {
+        Err(error) if error == Error::DeviceMemory => {
             log::warn!("the disk is full, so a non-essential write was postponed until the next login");
             Ok(())
         }
@@ -274,6 +274,6 @@ pub(crate) fn ignore_disk_full(written: Result<()>) -> Result<()> {
 
 /// Returns whether a write error is transient: another process has the file locked, the disk is full, or it became
 /// read-only.
-pub(crate) fn is_transient_write_error(error: Error) -> bool {
-    matches!(error, Error::FunctionFailed | Error::DeviceMemory | Error::TokenWriteProtected)
+pub(crate) fn is_transient_write_error(error: &Error) -> bool {
+    matches!(error.code(), Code::FunctionFailed | Code::DeviceMemory | Code::TokenWriteProtected)
 }

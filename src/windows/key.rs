@@ -166,7 +166,7 @@ pub(crate) fn list(token: &SessionPool) -> Result<Vec<(String, &'static CngAlgor
         for key in find(token, session, None)? {
             match AttributeValues::read(session, key, 3) {
                 Ok(key) => all.extend(key.algorithm().map(|algorithm| (key.text(CKA_LABEL), algorithm))),
-                Err(Error::ObjectHandleInvalid) => {}
+                Err(error) if error == Error::ObjectHandleInvalid => {}
                 Err(error) => return Err(error),
             }
         }

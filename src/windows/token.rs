@@ -8,7 +8,7 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use strongroom_base::error::{self, Error};
+use strongroom_base::error::{self, Code, Error};
 use strongroom_base::lock::locked;
 use strongroom_client::admin::{ConnectError, Connection, FailedAttempt, Placement, retry};
 use strongroom_client::cluster::{Affinity, HostIndex, HostSelector, MAX_OUTAGE_WAIT};
@@ -100,9 +100,11 @@ impl SessionPool {
         self.record_move(&session, host);
         reasons.into_iter().for_each(|(_, reason)| system::debug_log(reason));
         // Treat an idle session that is no longer logged in as lost, because an officer may have ended its login.
-        let is_lost = session.is_closed() || was_idle && matches!(result, Err(Error::UserNotLoggedIn));
+        let is_lost =
+            session.is_closed() || was_idle && Code::of_result(&result) == Some(Code::UserNotLoggedIn);
         // After a PIN error, an operation may still be waiting for its context-specific login.
-        let is_reusable = !matches!(result, Err(Error::PinIncorrect | Error::PinLocked));
+        let is_reusable =
+            !result.as_ref().is_err_and(|error| matches!(error.code(), Code::PinIncorrect | Code::PinLocked));
         let mut idle = locked(&self.idle);
         if is_lost {
             idle.clear();
@@ -205,19 +207,17 @@ impl SessionPool {
 /// Maps a token error to an `NTE_` code, and logs the original error.
 fn to_hresult(error: Error) -> HRESULT {
     system::debug_log(error.name());
-    match error {
-        Error::PinIncorrect | Error::PinLenRange => NTE_INCORRECT_PASSWORD,
-        Error::UserNotLoggedIn => NTE_SILENT_CONTEXT,
-        Error::PinLocked | Error::ActionProhibited | Error::KeyFunctionNotPermitted | Error::KeyClosed => {
-            NTE_PERM
-        }
-        Error::KeyHandleInvalid | Error::ObjectHandleInvalid => NTE_BAD_KEYSET,
-        Error::SignatureInvalid | Error::SignatureLenRange => NTE_BAD_SIGNATURE,
-        Error::EncryptedDataInvalid | Error::EncryptedDataLenRange => NTE_DECRYPTION_FAILURE,
-        Error::DataInvalid | Error::DataLenRange | Error::MechanismParamInvalid => NTE_INVALID_PARAMETER,
-        Error::MechanismInvalid | Error::KeySizeRange | Error::FunctionNotSupported => NTE_NOT_SUPPORTED,
-        Error::DeviceRemoved | Error::TokenWriteProtected | Error::Pending => NTE_DEVICE_NOT_READY,
-        Error::HostMemory | Error::DeviceMemory => NTE_NO_MEMORY,
+    match error.code() {
+        Code::PinIncorrect | Code::PinLenRange => NTE_INCORRECT_PASSWORD,
+        Code::UserNotLoggedIn => NTE_SILENT_CONTEXT,
+        Code::PinLocked | Code::ActionProhibited | Code::KeyFunctionNotPermitted => NTE_PERM,
+        Code::KeyHandleInvalid | Code::ObjectHandleInvalid => NTE_BAD_KEYSET,
+        Code::SignatureInvalid | Code::SignatureLenRange => NTE_BAD_SIGNATURE,
+        Code::EncryptedDataInvalid | Code::EncryptedDataLenRange => NTE_DECRYPTION_FAILURE,
+        Code::DataInvalid | Code::DataLenRange | Code::MechanismParamInvalid => NTE_INVALID_PARAMETER,
+        Code::MechanismInvalid | Code::KeySizeRange | Code::FunctionNotSupported => NTE_NOT_SUPPORTED,
+        Code::DeviceRemoved | Code::TokenWriteProtected | Code::Pending => NTE_DEVICE_NOT_READY,
+        Code::HostMemory | Code::DeviceMemory => NTE_NO_MEMORY,
         _ => NTE_FAIL,
     }
 }

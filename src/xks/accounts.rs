@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_base::failure::Failure;
 use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
@@ -164,7 +164,7 @@ impl XksAccount {
                 log::warn!("{} is logged in again", self.user);
                 Ok(())
             }
-            Err(Error::PinIncorrect) => self.report_login_failure(&format!(
+            Err(error) if error == Error::PinIncorrect => self.report_login_failure(&format!(
                 "the user's password has changed. {}",
                 self.password.remedy()
             )),
@@ -190,7 +190,7 @@ impl XksAccount {
             None => self.library().open_session(self.slot, true)?,
         };
         let result = f(session);
-        if !matches!(result, Err(Error::SessionHandleInvalid)) {
+        if Code::of_result(&result) != Some(Code::SessionHandleInvalid) {
             self.sessions.lock().push(session);
         }
         result
@@ -285,7 +285,9 @@ impl ServedStore {
             Ok(date_key)
         });
         let date_key = match date_key {
-            Err(Error::KeyHandleInvalid | Error::KeyFunctionNotPermitted) => return Ok(None),
+            Err(error) if matches!(error.code(), Code::KeyHandleInvalid | Code::KeyFunctionNotPermitted) => {
+                return Ok(None);
+            }
             other => other?,
         };
         let key = Arc::new(derive_signing_key(&date_key, &settings.region));

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_crypto::Secret;
 use zeroize::Zeroize;
 
@@ -81,9 +81,9 @@ pub(crate) const PROXY_NOT_LOGGED_IN_ERROR: XksError =
 
 impl From<Error> for XksError {
     fn from(error: Error) -> XksError {
-        match error {
-            Error::UserNotLoggedIn => PROXY_NOT_LOGGED_IN_ERROR,
-            other => XksErrorKind::Internal.because(other.meaning()),
+        match error.code() {
+            Code::UserNotLoggedIn => PROXY_NOT_LOGGED_IN_ERROR,
+            _ => XksErrorKind::Internal.because(error.meaning()),
         }
     }
 }

@@ -51,7 +51,7 @@ fn peer_host_health_status(sync_state: MemberSyncState) -> &'static str {
 /// Builds the response to a GetHealthStatus request.
 pub(crate) fn build_health_status_response(account: &XksAccount) -> Json {
     let self_test_result = check_account_health(account);
-    if let Err(error) = self_test_result {
+    if let Err(error) = &self_test_result {
         log::warn!("the token's health check failed for {}: {}", account.user, error.meaning());
     }
     let hosts = account

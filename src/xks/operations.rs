@@ -11,7 +11,7 @@ use crate::store::KeyStoreKey;
 use cryptoki_sys::*;
 use serde_json::{Value as Json, json};
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::{Hash, Secret, random};
 use strongroom_model::Purpose;
 use strongroom_model::key_state::{self, KeyState};
@@ -164,21 +164,21 @@ impl<'a> RequestedKey<'a> {
     fn to_xks_error(&self, key: Handle, error: Error) -> XksError {
         // Invalidate the cache, because the key may have changed.
         self.store.invalidate_key(self.key_id);
-        match error {
+        match error.code() {
             // After a logout, the handles of the user's keys are invalid.
-            Error::KeyHandleInvalid | Error::ObjectHandleInvalid if self.account.is_logged_out() => {
+            Code::KeyHandleInvalid | Code::ObjectHandleInvalid if self.account.is_logged_out() => {
                 PROXY_NOT_LOGGED_IN_ERROR
             }
-            Error::KeyHandleInvalid | Error::ObjectHandleInvalid => KEY_DELETED_ERROR,
-            Error::MechanismInvalid => GCM_NOT_ALLOWED_ERROR,
-            Error::UserNotLoggedIn if !self.account.is_logged_out() => {
+            Code::KeyHandleInvalid | Code::ObjectHandleInvalid => KEY_DELETED_ERROR,
+            Code::MechanismInvalid => GCM_NOT_ALLOWED_ERROR,
+            Code::UserNotLoggedIn if !self.account.is_logged_out() => {
                 XksErrorKind::InvalidKeyUsage.because("the key requires a password for each use")
             }
-            Error::EncryptedDataInvalid | Error::EncryptedDataLenRange => XksErrorKind::InvalidCiphertext
+            Code::EncryptedDataInvalid | Code::EncryptedDataLenRange => XksErrorKind::InvalidCiphertext
                 .because(
                     "authentication failed: the ciphertext, tag, IV, metadata or additional data is wrong",
                 ),
-            Error::KeyFunctionNotPermitted | Error::KeyClosed => {
+            Code::KeyFunctionNotPermitted => {
                 let values = self.attributes(key, &key_state::STATE_ATTRIBUTES).unwrap_or_default();
                 match key_state::compute_key_state(&values, key_state::date_days_from_now(0)) {
                     KeyState::Suspended => XksErrorKind::InvalidState.because("the key is suspended"),
@@ -189,7 +189,7 @@ impl<'a> RequestedKey<'a> {
                     _ => XksErrorKind::InvalidKeyUsage.because("the key does not permit this operation"),
                 }
             }
-            other => other.into(),
+            _ => error.into(),
         }
     }
 

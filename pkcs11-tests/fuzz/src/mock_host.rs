@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Mutex};
-use strongroom_base::error::Error;
+use strongroom_base::error::Code;
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_protocol::admin::ADMIN_PROTOCOL_BYTE;
 use strongroom_protocol::native::{CHANGE_NOTICE, MemoryRegion, MessageWriter, Request, VERSION};
@@ -80,8 +80,8 @@ fn serve(mut stream: UnixStream, script: &Mutex<Script>) -> Option<()> {
         }
         let scripted = script.responses.pop_front();
         let response = if is_admin {
-            let reasons = vec![(Error::FunctionFailed, "a reason".to_owned())];
-            let failure = || admin::encode(&[("error", &Error::FunctionFailed), ("reasons", &reasons)]);
+            let reasons = vec![(Code::FunctionFailed, "a reason".to_owned())];
+            let failure = || admin::encode(&[("error", &Code::FunctionFailed), ("reasons", &reasons)]);
             let response = scripted.unwrap_or_else(failure);
             frames.extend(frame(&response));
             response
@@ -121,7 +121,7 @@ fn success(request: &Request<'_>) -> Vec<u8> {
         status: Some(OperationStatus { active, ..OperationStatus::default() }),
         objects: (request.name == "C_GenerateKey").then_some(object).into_iter().collect(),
         reasons: (request.name == "C_Login")
-            .then_some((Error::PinIncorrect, "a reason"))
+            .then_some((Code::PinIncorrect, "a reason"))
             .into_iter()
             .collect(),
         ..Trailer::default()

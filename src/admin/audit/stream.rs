@@ -114,7 +114,7 @@ fn check_export_start(host: &Host<'_>, from: u64) -> Result<(), Failure> {
 fn sign_log(host: &Host<'_>) -> Result<u64, Failure> {
     match host.token.create_audit_checkpoint(host.access()) {
         Ok(checkpoint) => Ok(checkpoint),
-        Err(Error::TokenWriteProtected) => {
+        Err(error) if error == Error::TokenWriteProtected => {
             host.notice("the token's file cannot be written: the end of this export is not signed".into());
             Ok(*host.token.audit_log_range().map_err(build_read_error)?.end())
         }

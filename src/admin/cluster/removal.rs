@@ -357,7 +357,7 @@ fn format_list_line(heading: &str, names: &[impl std::borrow::Borrow<str>]) -> S
 
 pub(super) fn map_rotation_error(result: Result<u32, ReplicationError>, what: &str) -> Result<u32, Failure> {
     result.map_err(|stop| match stop {
-        ReplicationError::Local(error @ Error::ActionProhibited) => map_not_a_member_error(error),
+        ReplicationError::Local(error) if error == Error::ActionProhibited => map_not_a_member_error(error),
         other => build_replication_error(what, other),
     })
 }

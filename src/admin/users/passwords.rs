@@ -7,7 +7,7 @@
 use crate::connections::{fetch_connected_clients, parse_client_list};
 use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::hint::hint;
 use strongroom_crypto::Secret;
 use strongroom_model::config::ResetPolicy;
@@ -77,11 +77,13 @@ impl Execute<ChangePassword> for Host<'_> {
 impl Execute<UseFormerPassword> for Host<'_> {
     fn execute(&mut self, UseFormerPassword { former }: UseFormerPassword) -> CommandResult {
         let name = self.acting()?.name.clone();
-        self.token.link_keys_by_former_password(self.access(), &former).map_err(|error| match error {
-            Error::PinIncorrect | Error::ActionProhibited => {
-                Failure::new("The former password did not decrypt any of this user's data.")
+        self.token.link_keys_by_former_password(self.access(), &former).map_err(|error| {
+            match error.code() {
+                Code::PinIncorrect | Code::ActionProhibited => {
+                    Failure::new("The former password did not decrypt any of this user's data.")
+                }
+                _ => error.into(),
             }
-            other => other.into(),
         })?;
         let sentence = format!("{name} can now access what was encrypted for this former password.");
         Ok(Output::message(sentence, json!({ "username": name })))

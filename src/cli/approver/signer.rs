@@ -133,7 +133,7 @@ impl Signer {
             let opening = if attempt == 0 { "Passphrase" } else { "That was wrong. Passphrase" };
             let prompt = || prompt_password(&format!("{opening} of {name}"), PASSPHRASE_ALTERNATIVES);
             match file.decrypt(&supplied.clone().map_or_else(prompt, Ok)?) {
-                Err(Error::PinIncorrect) => {}
+                Err(error) if error == Error::PinIncorrect => {}
                 decrypted => return Ok(decrypted?),
             }
         }

@@ -5,7 +5,7 @@ use crate::output::{CommandResult, Failure, FailureText, Output, failure, reason
 use serde::Serialize;
 use serde_json::json;
 use std::path::{Path, PathBuf};
-use strongroom_base::error::{Error, printable};
+use strongroom_base::error::{Code, printable};
 use strongroom_base::notices::queue_reason;
 use strongroom_protocol::admin::requests::AdminRequest;
 
@@ -64,7 +64,7 @@ pub(super) fn ask_all_members<R: AdminRequest, T>(
             }
             Err(failure) if is_stopped && position == 0 => return Err(failure),
             Err(failure) => {
-                is_stopped |= failure.pkcs11_error == Some(Error::PinIncorrect.name());
+                is_stopped |= failure.pkcs11_error == Some(Code::PinIncorrect.name());
                 survey.add_failure(member, MemberOutcome::Failed, failure.to_single_line());
             }
         }

@@ -13,7 +13,7 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_admin::clients::hosts::{build_trust_line, format_trust_command};
 use strongroom_admin::wording::{advise_on_damaged_token, format_move_aside};
-use strongroom_base::error::{Error, without_error_logging};
+use strongroom_base::error::{Code, Error, without_error_logging};
 use strongroom_base::hint::{Hint, hint};
 use strongroom_base::notices::queue_notice;
 use strongroom_keyfile::pem;
@@ -82,14 +82,14 @@ impl Run for Restore {
         let outcome = "nothing was restored, and nothing changed.";
         let refused = || failure!("{}: {outcome}", file.display());
         let unusable = |error| build_unusable_backup_error(file, error, outcome);
-        let failed = |error| match (error, scope) {
-            (Error::UserNotLoggedIn, _) => Failure::from(error),
+        let failed = |error: Error| match (error.code(), scope) {
+            (Code::UserNotLoggedIn, _) => Failure::from(error),
             // The token has already logged the cause and the remedy. Do not suggest `--force`, which may not help here.
             (
-                Error::ActionProhibited | Error::ArgumentsBad,
+                Code::ActionProhibited | Code::ArgumentsBad,
                 RestoreScope::User(_) | RestoreScope::Key(_) | RestoreScope::Version(_),
             ) => refused(),
-            (Error::ActionProhibited, _) if self.force || self.merge || !token.file_exists() => refused(),
+            (Code::ActionProhibited, _) if self.force || self.merge || !token.file_exists() => refused(),
             _ => unusable(error),
         };
         let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;
@@ -129,23 +129,22 @@ impl Run for Restore {
         let on_progress = &mut |done, all| progress.update(done, all);
         let restored = token.restore_backup(access, file, &secret, scope, options, on_progress);
         progress.finish();
-        let restored = restored.map_err(|error| match error {
-            Error::DeviceMemory | Error::TokenWriteProtected | Error::FunctionFailed | Error::Pending
+        let restored = restored.map_err(|error| match error.code() {
+            Code::DeviceMemory | Code::TokenWriteProtected | Code::FunctionFailed | Code::Pending
                 if self.merge && matches!(scope, RestoreScope::Whole) =>
             {
                 failure!("{}: the merge has not finished, but may have stored some records.", file.display())
                     .hint("correct the cause above, and repeat the merge.")
             }
             // Either of the two may be the damaged one.
-            Error::DeviceError | Error::EncryptedDataInvalid if is_restorable(file, &secret) => match officer
-            {
+            Code::DeviceError | Code::EncryptedDataInvalid if is_restorable(file, &secret) => match officer {
                 Some(_) => {
                     build_unusable_token_error(token, Error::DeviceError).because("The backup is intact.")
                 }
                 None => refused().hint("the backup is intact: check the token's directory and its disk."),
             },
-            Error::TokenNotRecognized if officer.is_none() => refused().hint(advise_on_unusable_seal(token)),
-            other => failed(other),
+            Code::TokenNotRecognized if officer.is_none() => refused().hint(advise_on_unusable_seal(token)),
+            _ => failed(error),
         })?;
         if leaves_cluster {
             queue_notice(

@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use strongroom_base::directory::HeldPath;
-use strongroom_base::error::Error;
+use strongroom_base::error::Code;
 use strongroom_daemon::systemd::{
     HARDENING_LINES, format_exec_start, format_seal_credential_lines, format_token_directories,
     format_user_line,
@@ -246,9 +246,9 @@ impl Run for Prune {
             None => token.backup_schedule()?.map_or(0, |schedule| schedule.keep_days).max(DEFAULT_KEEP_DAYS),
         };
         let pruned = token.prune_backups(officer.access(), &folder, keep_days, SystemTime::now());
-        let pruned = pruned.map_err(|error| match error {
-            Error::UserNotLoggedIn => Failure::from(error),
-            other => failure!("{}: not all old backups were removed.", folder.display()).hint(other.remedy()),
+        let pruned = pruned.map_err(|error| match error.code() {
+            Code::UserNotLoggedIn => Failure::from(error),
+            _ => failure!("{}: not all old backups were removed.", folder.display()).hint(error.remedy()),
         })?;
         let names: Vec<_> = pruned.iter().map(|path| path.display().to_string()).collect();
         let message = match pruned.is_empty() {

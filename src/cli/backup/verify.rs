@@ -7,7 +7,7 @@ use crate::output::{CommandResult, Failure, Output, failure};
 use crate::progress::Progress;
 use serde_json::json;
 use std::path::{Path, PathBuf};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::notices::queue_notice;
 use strongroom_model::backup::BackupFile;
 use strongroom_token::backup::{BackupContents, verify_backup_file};
@@ -46,12 +46,12 @@ impl Run for BackupVerify {
                     };
                     describe_contents(&verified.contents, &over)
                 })
-                .or_else(|error| match error {
+                .or_else(|error| match error.code() {
                     // The damage may be the token's.
-                    Error::DeviceError => verify_backup_file(file, &secret, on_progress).map(|contents| {
+                    Code::DeviceError => verify_backup_file(file, &secret, on_progress).map(|contents| {
                         describe_contents(&contents, "refused: the current token cannot be used")
                     }),
-                    other => Err(other),
+                    _ => Err(error),
                 }),
             None => verify_backup_file(file, &secret, on_progress)
                 .map(|contents| describe_contents(&contents, "not checked: only a host can compare the two")),
@@ -95,8 +95,8 @@ pub(crate) fn build_unusable_backup_error(file: &Path, error: Error, consequence
         return failure!("There is no backup {}.", file.display())
             .hint("run `strongroom backup list` to see the backups of this token.");
     }
-    let next = match error {
-        Error::PinIncorrect => {
+    let next = match error.code() {
+        Code::PinIncorrect => {
             let next = "use the passphrase that the backup was created with, or one of its recovery keys: `strongroom backup \
              list` shows its recipients.";
             return failure!(
@@ -105,17 +105,17 @@ pub(crate) fn build_unusable_backup_error(file: &Path, error: Error, consequence
             )
             .hint(next);
         }
-        Error::EncryptedDataInvalid | Error::DeviceError => {
+        Code::EncryptedDataInvalid | Code::DeviceError => {
             "use another backup: `strongroom backup list` shows which are intact."
         }
-        Error::ArgumentsBad => {
+        Code::ArgumentsBad => {
             "run `strongroom backup list --folder FOLDER` to see which files are backups, and of which token."
         }
-        Error::ActionProhibited => {
+        Code::ActionProhibited => {
             "see the reason above; if the token has newer data than the backup, use --force to overwrite that data."
         }
-        Error::DeviceMemory => "free some disk space, and try again.",
-        other => other.remedy(),
+        Code::DeviceMemory => "free some disk space, and try again.",
+        _ => error.remedy(),
     };
     failure!("{}: {consequence}", file.display()).hint(next)
 }

@@ -9,7 +9,7 @@ use crate::progress::Progress;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_admin::cluster::{build_replication_error, name_or_hostname};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::hint::hint;
 use strongroom_daemon::setup::map_invalid_name_error;
 use strongroom_keyfile::pem;
@@ -91,10 +91,10 @@ impl Clone {
         file: &Path,
         name: &str,
     ) -> Result<(), Failure> {
-        let failed = |error| match error {
-            Error::ArgumentsBad => map_invalid_name_error(error),
-            Error::ActionProhibited => failure!("{}: no clone was created.", file.display()),
-            error => build_unusable_backup_error(file, error, "no clone was created."),
+        let failed = |error: Error| match error.code() {
+            Code::ArgumentsBad => map_invalid_name_error(error),
+            Code::ActionProhibited => failure!("{}: no clone was created.", file.display()),
+            _ => build_unusable_backup_error(file, error, "no clone was created."),
         };
         let no_backup = |error| build_unusable_backup_error(file, error, "no clone was created.");
         let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;

@@ -10,7 +10,7 @@ use crate::wording;
 use serde_json::json;
 use strongroom_admin::cluster::managed_etcd::build_control_error;
 use strongroom_admin::cluster::{build_replication_error, map_not_a_member_error};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_crypto::Secret;
@@ -111,9 +111,9 @@ pub(crate) fn initialize_token(
     password: &Secret,
 ) -> Result<&'static Token, Failure> {
     let (slot, token) = (context.slot()?, context.token()?);
-    token.initialize_with_policy(password, label, policy).map_err(|error| match error {
-        Error::PinLenRange => wording::build_password_length_error(slot.min_pin_length),
-        other => other.into(),
+    token.initialize_with_policy(password, label, policy).map_err(|error| match error.code() {
+        Code::PinLenRange => wording::build_password_length_error(slot.min_pin_length),
+        _ => error.into(),
     })?;
     warn_about_colon(label);
     Ok(token)
@@ -172,7 +172,7 @@ impl Run for Resync {
         let done = resync(token, &etcd, &mut |done, all| progress.update(done, all));
         progress.finish();
         let done = done.map_err(|unread| match unread {
-            ResyncError::Stop(ReplicationError::Local(error @ Error::ActionProhibited)) => {
+            ResyncError::Stop(ReplicationError::Local(error)) if error == Error::ActionProhibited => {
                 map_not_a_member_error(error)
             }
             ResyncError::Stop(stop) => build_replication_error("The resync did not read all records.", stop),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use strongroom_admin::cluster::{
     build_replication_error, map_not_a_member_error, name_or_hostname, namesakes, removal,
 };
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::warning::print_stderr;
@@ -129,10 +129,10 @@ fn init_cluster(context: &mut Context, name: Option<String>) -> CommandResult {
     if token.member_id()?.is_none() {
         require_unused_prefix(&etcd, token.id()?)?;
     }
-    token.create_cluster(officer.access(), &name).map_err(|error| match error {
-        Error::ActionProhibited => Failure::new("This token is already a member of a cluster.")
+    token.create_cluster(officer.access(), &name).map_err(|error| match error.code() {
+        Code::ActionProhibited => Failure::new("This token is already a member of a cluster.")
             .hint("run `strongroom cluster list` to see the members."),
-        other => map_invalid_name_error(other),
+        _ => map_invalid_name_error(error),
     })?;
     let sentence = hint!(
         "{name} is the first member of a new cluster.\nNext: `strongroom agent` on this host, as a service; \
@@ -291,7 +291,7 @@ fn approve_join_request(
     let etcd_config = external_etcd_config(context, "cluster approve", instead)?;
     let officer = context.log_in_officer(false)?;
     let failed = |stop| match stop {
-        ReplicationError::Local(error @ Error::ActionProhibited) => map_not_a_member_error(error),
+        ReplicationError::Local(error) if error == Error::ActionProhibited => map_not_a_member_error(error),
         stop => {
             build_replication_error("The host has not been admitted yet; repeat the command to resume.", stop)
         }

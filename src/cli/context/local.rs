@@ -10,7 +10,7 @@ use std::sync::Arc;
 use strongroom_admin::Host;
 use strongroom_admin::wording::advise_on_incomplete_token;
 use strongroom_base::codec::Field;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::notices::has_logged;
 use strongroom_base::real_path::real_path;
 use strongroom_base::released_words::ReleasedPhrase;
@@ -146,7 +146,7 @@ impl Context {
                  permissions of its directory.",
             );
         }
-        if failure.pkcs11_error != Some(Error::DeviceError.name()) || self.local_state.library.is_none() {
+        if failure.pkcs11_error != Some(Code::DeviceError.name()) || self.local_state.library.is_none() {
             return failure;
         }
         let Some(advice) = self.token().ok().and_then(advise_on_incomplete_token) else { return failure };

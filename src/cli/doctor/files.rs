@@ -11,7 +11,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::SystemTime;
 use strongroom_admin::wording::{advise_on_damaged_token, advise_on_incomplete_token};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_model::config::{PassphraseSource, SealConfig, SlotConfig};
 use strongroom_model::token::Role;
 use strongroom_store::{explain_kubernetes_mode, forbidden_mode_bits, free_disk_space};
@@ -307,8 +307,8 @@ fn check_near_lockout(check: String, token: &Token, max_failures: u32) -> Option
 /// Builds the finding for a token that cannot be opened. The cause is in the library's log, which `doctor` prints at
 /// the end of its output.
 fn report_unusable_token(check: String, token: &Token, error: Error) -> Finding {
-    let next = match error {
-        Error::DeviceError => advise_on_incomplete_token(token).unwrap_or(error.remedy()).to_owned(),
+    let next = match error.code() {
+        Code::DeviceError => advise_on_incomplete_token(token).unwrap_or(error.remedy()).to_owned(),
         _ => format!(
             "See the error below for the cause. If the file or its seal key is lost for good: {}",
             advise_on_damaged_token(token)

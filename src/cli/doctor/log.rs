@@ -42,7 +42,7 @@ fn summarize_errors(text: &str) -> Vec<Finding> {
         *entry = (entry.0 + 1, reason.trim());
     }
     let known = seen.into_iter().filter_map(|(code, found)| Some((explain::find_error_code(code)?, found)));
-    let finding = |(error, (times, reason)): (strongroom_base::error::Error, (usize, &str))| {
+    let finding = |(error, (times, reason)): (strongroom_base::error::Code, (usize, &str))| {
         Finding::warning(
             format!("log: {}", error.name()),
             format!("{times} times, last: {reason}"),

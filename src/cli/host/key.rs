@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use strongroom_admin::clients::hosts::{build_trust_line, format_trust_command};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 
 /// Print the line that makes clients trust this host's key, or renew that key.
 #[derive(clap::Args)]
@@ -20,15 +20,15 @@ impl ShowHostKey {
         let token = context.require_ready_token()?;
         if self.renew {
             let officer = context.log_in_officer(false)?;
-            token.renew_host_key(officer.access()).map_err(|error| match error {
-                Error::ActionProhibited if token.member_id().is_ok_and(|member| member.is_some()) => {
+            token.renew_host_key(officer.access()).map_err(|error| match error.code() {
+                Code::ActionProhibited if token.member_id().is_ok_and(|member| member.is_some()) => {
                     Failure::new(
                         "This host is a member of a cluster, so its key cannot be renewed: the other members \
                          identify it by that key.",
                     )
                     .hint("remove this host with `strongroom cluster remove` on another member, and then join it again.")
                 }
-                other => other.into(),
+                _ => error.into(),
             })?;
         }
         let fingerprint = token.host_identity()?.ok_or(Error::TokenNotRecognized)?.fingerprint();

@@ -5,7 +5,7 @@ use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID};
 use serde_json::json;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::hint::hint;
 use strongroom_client::admin::Session;
 use strongroom_model::approval::acts;
@@ -116,10 +116,10 @@ impl SetApprovers {
     }
 
     fn explain_error(&self, error: Error) -> Failure {
-        match error {
-            Error::ActionProhibited => failure!("The approvers of {} were not changed.", self.key)
+        match error.code() {
+            Code::ActionProhibited => failure!("The approvers of {} were not changed.", self.key)
                 .hint("only the key's owner can change them, with the approval of the present ones."),
-            other => other.into(),
+            _ => error.into(),
         }
     }
 

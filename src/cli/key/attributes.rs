@@ -9,7 +9,7 @@ use crate::mechanism::parse_key_type_name;
 use crate::output::{CommandResult, Failure, Output, failure, usage};
 use cryptoki_sys::*;
 use serde_json::json;
-use strongroom_base::error::Error;
+use strongroom_base::error::Code;
 use strongroom_base::format;
 use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
@@ -266,13 +266,13 @@ impl Run for SetAttribute {
             Some(selection) => selection.change(&session, KeyChange::Modify(vec![wanted.clone()])),
             None => session.modify(key, vec![wanted.clone()]),
         };
-        changed.map_err(|error| match error {
-Error::KeyChanged => build_rotated_key_error(&self.key),
-            Error::ActionProhibited => {
+        changed.map_err(|error| match error.code() {
+Code::KeyChanged => build_rotated_key_error(&self.key),
+            Code::ActionProhibited => {
                 failure!("{} may not be changed by {}.", self.key, user.name)
                     .hint("run `strongroom key info` to see the key's owner, and whether the key is modifiable.")
             }
-            Error::AttributeReadOnly => failure!(
+            Code::AttributeReadOnly => failure!(
                 "The attribute {} of {} was not changed.",
                 self.name, self.key
             )
@@ -280,7 +280,7 @@ Error::KeyChanged => build_rotated_key_error(&self.key),
             .hint(
                 "run `strongroom key info` to see the current value; to get a different value, create a new key.",
             ),
-            other => other.into(),
+            _ => error.into(),
         })?;
         let (name, value) = (&self.name, &self.value);
         name_unchanged_parts(&session, key, &wanted, for_all);
@@ -326,10 +326,10 @@ fn name_unchanged_parts(
 impl SetAttribute {
     /// Sets `CKA_TRUSTED` on a secret key that the officer cannot see, and therefore names by its ID.
     fn set_trust_by_id(&self, session: &Session, id: Id, trusted: bool) -> CommandResult {
-        session.trust(id, trusted).map_err(|error| match error {
-            Error::ArgumentsBad => failure!("There is no secret key {}.", self.key)
+        session.trust(id, trusted).map_err(|error| match error.code() {
+            Code::ArgumentsBad => failure!("There is no secret key {}.", self.key)
                 .hint("the key's owner can look up its ID with `strongroom key info`."),
-            other => other.into(),
+            _ => error.into(),
         })?;
         let what = match trusted {
             true => "is now trusted, provided that it was generated in this token and was never extractable",

@@ -9,7 +9,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use cryptoki_sys::*;
 use serde_json::json;
 use std::collections::BTreeSet;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_client::admin::Session;
 use strongroom_crypto::{Curve, Edwards, Montgomery, random, slh_dsa};
 use strongroom_keyfile::names::slh_dsa_name;
@@ -256,20 +256,20 @@ impl KeyPairOptions {
 
 /// Adds advice to the key generation errors that the user can fix.
 fn build_generation_error(error: Error) -> Failure {
-    match error {
-        Error::KeySizeRange => Failure::new("That key length is not supported; no key was created.")
+    match error.code() {
+        Code::KeySizeRange => Failure::new("That key length is not supported; no key was created.")
             .hint("supported lengths are 16, 24 or 32 bytes for AES; 2048 to 8192 bits in steps of 128 for RSA; and up \
              to 64 KiB for a generic secret."),
-        Error::ArgumentsBad => Failure::new("No key was created.")
+        Code::ArgumentsBad => Failure::new("No key was created.")
             .hint("keys can be shared only with crypto users (CU); `strongroom user list` shows them."),
-        Error::AttributeValueInvalid => Failure::from(error)
+        Code::AttributeValueInvalid => Failure::from(error)
             .hint("correct the attribute named above; `strongroom user list` shows the users that a key can be shared \
              with."),
-        Error::AttributeTypeInvalid | Error::AttributeReadOnly | Error::TemplateInconsistent => {
+        Code::AttributeTypeInvalid | Code::AttributeReadOnly | Code::TemplateInconsistent => {
             Failure::from(error)
                 .hint("omit the attribute that this key type does not have, or that cannot be set.")
         }
-        other => other.into(),
+        _ => error.into(),
     }
 }
 

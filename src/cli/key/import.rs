@@ -24,7 +24,7 @@ use cryptoki_sys::*;
 use serde_json::{Value as Json, json};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::format::hex;
 use strongroom_base::notices::{note_skipped, queue_notice};
 use strongroom_client::admin::Session;
@@ -241,14 +241,14 @@ fn expand_directories(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<Path
 }
 
 /// Returns whether this error would make the remaining imports fail too, such as a full disk or a lost login.
-fn is_fatal_to_all_imports(error: Error) -> bool {
+fn is_fatal_to_all_imports(error: &Error) -> bool {
     matches!(
-        error,
-        Error::DeviceMemory
-            | Error::DeviceError
-            | Error::DeviceRemoved
-            | Error::UserNotLoggedIn
-            | Error::TokenWriteProtected
+        error.code(),
+        Code::DeviceMemory
+            | Code::DeviceError
+            | Code::DeviceRemoved
+            | Code::UserNotLoggedIn
+            | Code::TokenWriteProtected
     )
 }
 
@@ -320,7 +320,7 @@ fn import_each<T>(
                 Err(ImportError::Source(failure)) => failed(RowOutcome::Failed, failure),
                 Err(ImportError::NotExtractable(failure)) => failed(RowOutcome::NotExtractable, failure),
                 Err(ImportError::Token(error)) => {
-                    stopped = is_fatal_to_all_imports(error);
+                    stopped = is_fatal_to_all_imports(&error);
                     failed(RowOutcome::Failed, error.into())
                 }
             },

@@ -10,7 +10,7 @@ use crate::prompt;
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
-use strongroom_base::error::{Error, printable};
+use strongroom_base::error::{Code, Error, printable};
 use strongroom_base::hint::{Hint, hint};
 use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
@@ -259,20 +259,20 @@ fn set_validity(
     let selected = only.select(session, key, found)?;
     let public_keys = if with_public { public_keys_of(session, &selected.keys)? } else { Vec::new() };
     let changes: Vec<_> = dates.iter().map(|(kind, date)| (*kind, Value::Date(date.0))).collect();
-    selected.change(session, KeyChange::Modify(changes.clone())).map_err(|error| match error {
-        Error::TemplateInconsistent => {
+    selected.change(session, KeyChange::Modify(changes.clone())).map_err(|error| match error.code() {
+        Code::TemplateInconsistent => {
             Failure::new("Nothing was changed: the start date is after the end date.")
                 .hint("specify both --from and --until.")
         }
-        Error::AttributeReadOnly => failure!("Nothing was changed: a newer version has replaced {key}.")
+        Code::AttributeReadOnly => failure!("Nothing was changed: a newer version has replaced {key}.")
             .because(
                 "The end date of a replaced version can only be moved earlier, unless the key has approvers.",
             ),
-        other => explain_key_change_error(session, found, other, key),
+        _ => explain_key_change_error(session, found, error, key),
     })?;
     for public_key in public_keys {
-        session.modify(public_key, changes.clone()).map_err(|error| match error {
-            Error::Pending => error.into(),
+        session.modify(public_key, changes.clone()).map_err(|error| match error.code() {
+            Code::Pending => error.into(),
             _ => {
                 failure!("The dates of {key} were changed, but not those of a public key. ({})", error.name())
                     .hint("correct the cause, and repeat the command.")

@@ -1,7 +1,7 @@
 //! Key wrapping methods, named as in the CloudHSM CLI.
 
 use crate::output::{Failure, failure};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::hint::hint;
 use strongroom_crypto::Hash;
 use strongroom_model::mechanism::{Mechanism, Params};
@@ -56,8 +56,8 @@ pub(crate) struct OaepHashes {
 /// Builds the error for a key whose attributes forbid the operation. It names the attribute responsible.
 pub(crate) fn build_not_allowed_error(error: Error, key: &str, other: &str, operation: &str) -> Failure {
     let code = error.name();
-    match error {
-        Error::KeyFunctionNotPermitted | Error::KeyClosed => failure!(
+    match error.code() {
+        Code::KeyFunctionNotPermitted => failure!(
             "{key} may not {operation}: its {operation} attribute is false, it also allows data operations such \
              as encrypt, or it is not currently usable. ({code})"
         )
@@ -66,11 +66,11 @@ pub(crate) fn build_not_allowed_error(error: Error, key: &str, other: &str, oper
              key with `--attributes wrap=true unwrap=true`.",
             key = argument(key)
         )),
-        Error::KeyUnextractable => {
+        Code::KeyUnextractable => {
             failure!("{other} cannot be exported: its extractable attribute is false. ({code})")
                 .hint("this attribute cannot be changed; if you need an exportable key, generate a new one with \
                  extractable=true.")
         }
-        other => other.into(),
+        _ => error.into(),
     }
 }

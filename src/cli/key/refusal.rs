@@ -1,7 +1,7 @@
 //! Error messages for key changes that the token rejects.
 
 use crate::output::{Failure, failure};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::hint::hint;
 use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_OWNER};
@@ -10,13 +10,13 @@ use strongroom_operations::key::names::argument;
 use strongroom_operations::key::state;
 
 pub(crate) fn build_key_change_error(error: Error, key: &str) -> Failure {
-    match error {
-        Error::ActionProhibited => failure!("Only the owner of {key} may do that; nothing was changed.")
+    match error.code() {
+        Code::ActionProhibited => failure!("Only the owner of {key} may do that; nothing was changed.")
             .hint("run `strongroom key list` to see the key's owner."),
-        Error::ArgumentsBad | Error::AttributeValueInvalid => Failure::new("Nothing was changed.")
+        Code::ArgumentsBad | Code::AttributeValueInvalid => Failure::new("Nothing was changed.")
             .hint("only crypto users (CU) can own or use keys; `strongroom user list` shows all users."),
-        Error::KeyChanged => build_rotated_key_error(key),
-        other => other.into(),
+        Code::KeyChanged => build_rotated_key_error(key),
+        _ => error.into(),
     }
 }
 
@@ -29,22 +29,22 @@ pub(crate) fn explain_key_change_error(session: &Session, found: Handle, error: 
         state::read_bytes_attribute(session, found, CKA_STRONGROOM_APPROVERS)
             .is_ok_and(|lines| !lines.is_empty())
     };
-    match error {
+    match error.code() {
         // An approved change can be refused too, for example by a stale host.
-        Error::ActionProhibited if is_own() && is_closed() => {
+        Code::ActionProhibited if is_own() && is_closed() => {
             failure!("The change to the closed key {key} was refused; nothing was changed.").hint(hint!(
                 "if no reason is given, the key's attributes forbid it: run `strongroom key info {key}`.",
                 key = argument(key)
             ))
         }
-        Error::ActionProhibited if is_own() => {
+        Code::ActionProhibited if is_own() => {
             failure!("The attributes of {key} forbid this change, even for its owner; nothing was changed.")
                 .hint(hint!(
                     "run `strongroom key info {key}` to see what the key allows.",
                     key = argument(key)
                 ))
         }
-        other => build_key_change_error(other, key),
+        _ => build_key_change_error(error, key),
     }
 }
 

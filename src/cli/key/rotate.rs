@@ -6,7 +6,7 @@ use crate::output::{CommandResult, Failure, Output, failure};
 use crate::prompt;
 use serde_json::json;
 use std::time::SystemTime;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::format::hex;
 use strongroom_base::hint::{Hint, hint};
 use strongroom_base::notices::queue_notice;
@@ -83,7 +83,7 @@ impl Rotate {
         if matches!(outcome, RotationOutcome::KeyIsRetired) && !self.finish && session.connection().is_some()
         {
             // A service sends the token's reason only with an error, and this refusal arrives as an outcome.
-            Error::ActionProhibited.log_cause("a newer version has replaced this one");
+            Code::ActionProhibited.log_cause("a newer version has replaced this one");
         }
         let (reason, advice) = match outcome {
             RotationOutcome::Rotated(report) => {
@@ -145,12 +145,12 @@ impl Rotate {
     }
 
     fn explain_error(&self, error: Error) -> Failure {
-        match error {
-            Error::KeySizeRange => Failure::new(
+        match error.code() {
+            Code::KeySizeRange => Failure::new(
                 "Nothing was changed: keys of this size can still be used, but no longer generated.",
             )
             .hint("generate a longer key with another label, and migrate your programs to it."),
-            other => build_key_change_error(other, &self.key),
+            _ => build_key_change_error(error, &self.key),
         }
     }
 }

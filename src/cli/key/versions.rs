@@ -7,7 +7,7 @@ use super::refusal::build_rotated_key_error;
 use crate::output::{Failure, Output};
 use cryptoki_sys::{CKA_CLASS, CKA_LABEL, CKA_UNIQUE_ID, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
 use serde_json::json;
-use strongroom_base::error::{Error, printable, without_error_logging};
+use strongroom_base::error::{Code, Error, printable, without_error_logging};
 use strongroom_base::notices::{queue_notice, queue_reason, take_reasons};
 use strongroom_client::admin::Session;
 use strongroom_model::key_change::{CHANGED_BY_ROTATION, KeyChange};
@@ -43,7 +43,7 @@ pub(crate) struct SelectedVersions {
 /// change to a single key version.
 fn or_if_unsupported<T>(result: Result<T, Error>, otherwise: T) -> Result<T, Error> {
     match result {
-        Err(Error::FunctionNotSupported) => Ok(otherwise),
+        Err(error) if error == Error::FunctionNotSupported => Ok(otherwise),
         other => other,
     }
 }
@@ -112,14 +112,14 @@ impl SelectedVersions {
     pub(crate) fn revoke(&self, session: &Session, change: KeyChange) -> Result<(), Error> {
         let has_moved = || session.connection().is_some_and(|host| host.restart_task_elsewhere() == Ok(true));
         match self.change(session, change.clone()) {
-            Err(Error::Pending) if has_moved() => {
+            Err(error) if error == Error::Pending && has_moved() => {
                 // The scope stayed with the first host's session.
                 self.scope
                     .apply_to(session)
                     .and_then(|()| self.change(session, change))
                     .map_err(|_| Error::Pending)?;
                 // The first host's reason no longer applies.
-                let outdated = |message: &String| message.starts_with(Error::Pending.name());
+                let outdated = |message: &String| message.starts_with(Code::Pending.name());
                 take_reasons().into_iter().filter(|message| !outdated(message)).for_each(queue_reason);
                 Ok(())
             }

@@ -8,7 +8,7 @@ use crate::output::FailureText;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::path::parent_directory;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
@@ -128,7 +128,7 @@ fn check_password(slot: &RemoteSlot, file: &Path) -> Finding {
     };
     match log_in(&session, &pin) {
         Ok(name) => Finding::ok(PASSWORD_CHECK, format!("the password in {path} logs in as {name}")),
-        Err(Error::PinIncorrect | Error::PinLenRange) => {
+        Err(error) if matches!(error.code(), Code::PinIncorrect | Code::PinLenRange) => {
             let hint = if pin.trim() == *pin { "" } else { ", which begins or ends with white space" };
             Finding::error(
                 PASSWORD_CHECK,
@@ -136,7 +136,7 @@ fn check_password(slot: &RemoteSlot, file: &Path) -> Finding {
                 STORE_PASSWORD_ADVICE,
             )
         }
-        Err(Error::PinLocked) => Finding::error(
+        Err(error) if error == Error::PinLocked => Finding::error(
             PASSWORD_CHECK,
             format!("the user in {path} is locked"),
             "Ask an officer to run `user unlock NAME`.",

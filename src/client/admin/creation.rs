@@ -83,7 +83,7 @@ impl Session {
         }
         // The key's CKA_UNWRAP_TEMPLATE, which this protocol cannot read, may contradict a default.
         match unwrap(complete) {
-            Err(Error::TemplateInconsistent) => without_error_logging(|| unwrap(template)),
+            Err(error) if error == Error::TemplateInconsistent => without_error_logging(|| unwrap(template)),
             result => result,
         }
     }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, Field};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Code, Error, Result};
 use strongroom_protocol::admin::calls::{CallEffect, CallRequest};
 use strongroom_protocol::notice::{Availability, REFUSAL_CAUSES};
 
@@ -157,7 +157,7 @@ impl FailoverSession {
                         self.resend()?;
                         continue;
                     }
-                    Err(Error::KeyClosed.because(reason))
+                    Err(Error::KeyFunctionNotPermitted.caused_by(Cause::KeyClosed, reason))
                 }
                 Ok(LinkReply::Declined) => {
                     self.recover_from_decline()?;
@@ -169,7 +169,7 @@ impl FailoverSession {
                 }
             };
             // A host refuses changes from the moment that it loses etcd, some seconds before it counts as stale.
-            if matches!(result, Err(Error::TokenWriteProtected)) && self.unanswered.len() == 1 {
+            if Code::of_result(&result) == Some(Code::TokenWriteProtected) && self.unanswered.len() == 1 {
                 write_protected.insert(self.host.index);
                 self.selector.discover();
                 if self.move_away(write_protected, Availability::Stale)? {

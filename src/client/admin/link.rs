@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
 use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, DecodeLimits, DecodeResult, Field, Fields, Reader};
-use strongroom_base::error::{Error, Reasons, Result};
+use strongroom_base::error::{Cause, Code, Error, Reasons, Result};
 use strongroom_model::config::Address;
 use strongroom_protocol::admin::calls::CallRequest;
 use strongroom_protocol::admin::{ADMIN_PROTOCOL_BYTE, RESUME_MESSAGE_NAME, frame};
@@ -149,7 +149,9 @@ impl Link {
     pub(super) fn result_of<T>(&self, reply: io::Result<LinkReply<T>>) -> Result<T> {
         match reply {
             Ok(LinkReply::Executed(result)) => result,
-            Ok(LinkReply::KeyClosed(reason)) => Err(Error::KeyClosed.because(reason)),
+            Ok(LinkReply::KeyClosed(reason)) => {
+                Err(Error::KeyFunctionNotPermitted.caused_by(Cause::KeyClosed, reason))
+            }
             Ok(LinkReply::Declined) => Err(Error::TokenNotPresent),
             Ok(LinkReply::NotUnderstood(fault)) => Err(self.build_protocol_error(&fault)),
             Err(error) => Err(self.build_lost_error(&error)),
@@ -184,10 +186,10 @@ fn decode_result<T>(
     if let Some(name) = response.take::<Option<String>>("unknown")? {
         return Err(DecodeError::Unknown(name));
     }
-    if let Some(error) = response.take::<Option<Error>>("error")? {
+    if let Some(error) = response.take::<Option<Code>>("error")?.map(Error::new) {
         let reasons: Option<Reasons> = response.take("reasons")?;
         let is_flagged = response.take::<Option<bool>>("closed")? == Some(true);
-        let mut reply = LinkReply::Executed(Err(error));
+        let mut reply = LinkReply::Executed(Err(error.clone()));
         let may_be_closed = error == Error::KeyFunctionNotPermitted;
         for (error, reason) in reasons.unwrap_or_default() {
             if may_be_closed && is_closed_key_reason(is_flagged, error, &reason) {

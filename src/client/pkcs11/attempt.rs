@@ -24,7 +24,7 @@ use cryptoki_sys::*;
 use smallvec::SmallVec;
 use std::cmp::Ordering;
 use strongroom_base::AllocationCheck;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_protocol::function::{Class, Function, OperationSet, OperationStep, Retry, VERIFY_SIGNATURE};
 use strongroom_protocol::native::{MessageWriter, Request};
@@ -81,6 +81,7 @@ impl RoundTrip {
         self.received += 1;
         if self.received <= self.destructions.len() {
             self.confirmed_destructions += usize::from(check_destruction(&Response::parse(message?)?)?);
+            return Ok(());
         }
         let Some(index) = self.received.checked_sub(self.cleanup_count() + 1) else { return Ok(()) };
         match (index.cmp(&self.replay.expected.len()), message) {
@@ -129,7 +130,7 @@ impl RoundTrip {
         self.signature_length = response.trailer.as_ref().and_then(|trailer| trailer.signature_length);
         self.uses_zero_iv = call.has_zero_iv && self.code == CKR_OK && response.output().next().is_none();
         if self.code == CKR_HOST_MEMORY && !self.has_trailer {
-            Error::HostMemory.log_cause(format_args!(
+            Code::HostMemory.log_cause(format_args!(
                 "the service cannot accept a request of {} bytes; if that exceeds its request_mib, pass the data in \
                  smaller parts",
                 request.len()
@@ -209,7 +210,7 @@ impl Slot {
             {
                 return Err(CallError::ClosedKey { other_host });
             }
-            Error::KeyFunctionNotPermitted.log_cause(reason);
+            Code::KeyFunctionNotPermitted.log_cause(reason);
         }
         let uses_zero_iv = exchange.uses_zero_iv;
         self.update_state_from_round_trip(call, route.host, exchange, own, result.write_token);

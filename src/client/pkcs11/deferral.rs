@@ -151,11 +151,11 @@ impl ClientSlotState {
     }
 
     /// Records that a call which creates or changes objects, or logs in, has ended with this result.
-    pub(crate) fn record_possible_key_change(&mut self, call: &Call<'_>, returned: Result<CK_RV>) {
+    pub(crate) fn record_possible_key_change(&mut self, call: &Call<'_>, returned: &Result<CK_RV>) {
         self.generation += 1;
         // A session object that goes affects no other key, and the record notices that it is gone.
         let destroys = call.function == Function::C_DestroyObject && call.uses_session_object;
-        if returned != Ok(CKR_OK) || !(destroys || call.leaves_keys_unchanged) {
+        if *returned != Ok(CKR_OK) || !(destroys || call.leaves_keys_unchanged) {
             self.accepted.reset();
         }
     }

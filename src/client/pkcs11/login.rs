@@ -16,7 +16,7 @@ use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_protocol::function::Function;
 use strongroom_protocol::native::{MessageWriter, Request};
@@ -392,7 +392,7 @@ impl Slot {
             }
             _ if state.login.as_ref().is_some_and(|now| now.number == login.number) => {
                 state.end_login(true);
-                Error::UserNotLoggedIn.log_cause(LOGIN_LOST_MESSAGE);
+                Code::UserNotLoggedIn.log_cause(LOGIN_LOST_MESSAGE);
             }
             _ => {}
         }

@@ -316,7 +316,7 @@ impl Slot {
                 }
                 Ok(_) => return Err(CallError::ApplicationEnded),
                 // Another thread closed the session.
-                Err(CallError::Refused(Error::SessionHandleInvalid)) => {}
+                Err(CallError::Refused(error)) if error == Error::SessionHandleInvalid => {}
                 Err(missed) => return Err(missed),
             }
         }

@@ -13,7 +13,7 @@ use crate::pkcs11::operation_journal::OperationJournal;
 use crate::pkcs11::recovery::{PLACEHOLDER_BUFFER_ADDRESS, build_request_with_input};
 use crate::pkcs11::slot::Call;
 use cryptoki_sys::*;
-use strongroom_base::error::Error;
+use strongroom_base::error::Code;
 use strongroom_protocol::function::{
     Class, Function, MESSAGE_BASED_OPERATION_FLAGS, OperationSet, OperationStep, VERIFY_SIGNATURE,
 };
@@ -189,10 +189,10 @@ impl ClientSessionOperations {
                 let cipher = kinds & replay.failed & CIPHER_OPERATIONS;
                 self.end(if cipher != 0 { cipher } else { kinds });
             }
-            Some(Error::ArgumentsBad) if kinds & MESSAGE_BASED_OPERATION_FLAGS == 0 => {
+            Some(Code::ArgumentsBad) if kinds & MESSAGE_BASED_OPERATION_FLAGS == 0 => {
                 self.end(kinds);
             }
-            Some(Error::ArgumentsBad) if call.function.continues_message() => self.end_message(kinds),
+            Some(Code::ArgumentsBad) if call.function.continues_message() => self.end_message(kinds),
             // The program gets the error of its arguments, so the operation's next call must report the failure.
             Some(_) => {}
         }

@@ -6,7 +6,7 @@ use crate::pkcs11::recovery::{AttemptResult, PLACEHOLDER_BUFFER_ADDRESS, build_r
 use crate::pkcs11::retry::Attempts;
 use crate::pkcs11::slot::{Call, OutputCallback, Slot};
 use cryptoki_sys::*;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_protocol::function::Function;
 use strongroom_protocol::native::{MemoryRegion, Request};
@@ -37,7 +37,7 @@ impl Slot {
     pub(crate) fn search(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let number = call.session.ok_or(Error::SessionHandleInvalid)?;
         if locked(&self.state).session(number)?.search_results.is_some() {
-            return Err(call.argument_error.unwrap_or(Error::OperationActive));
+            return Err(Error::new(call.argument_error.unwrap_or(Code::OperationActive)));
         }
         call.follow_up = Some(build_find_objects_request(0, FIRST_BATCH_SIZE));
         let mut attempts = Attempts::default();

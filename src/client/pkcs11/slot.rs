@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use strongroom_base::AllocationCheck;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::Template;
@@ -108,7 +108,7 @@ pub struct Call<'a> {
     /// Whether one of the call's arguments is a session object.
     pub uses_session_object: bool,
     /// An error in the call's arguments, which applies regardless of the session's state.
-    pub argument_error: Option<Error>,
+    pub argument_error: Option<Code>,
     /// The index of the host that the next attempt must go to. If `None`, the normal routing rules choose the host.
     pub(crate) host: Option<HostIndex>,
     /// The hosts that have refused the call because its key is not open there.
@@ -298,7 +298,7 @@ impl Slot {
             Function::C_SetOperationState => self.restore_state(call, deliver),
             // Check locally: the service may not know about the client's sessions yet.
             Function::C_InitToken if self.session_counts().0 > 0 => {
-                Err(call.argument_error.unwrap_or(Error::SessionExists))
+                Err(Error::new(call.argument_error.unwrap_or(Code::SessionExists)))
             }
             Function::C_InitToken => {
                 self.close_sessions_opened_ahead();
@@ -318,11 +318,11 @@ impl Slot {
     pub(crate) fn call(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let returned = self.call_with_retries(call, deliver);
         if call.function.may_invalidate_keys() && !call.affects_operations {
-            locked(&self.state).record_possible_key_change(call, returned);
+            locked(&self.state).record_possible_key_change(call, &returned);
         }
         // A client-side error ends the operation like any other error, so that the program can start a new one.
         if let (Err(_), Some(number), Class::Operation(kinds, step)) =
-            (returned, call.session, call.function.class())
+            (&returned, call.session, call.function.class())
             && step != OperationStep::Init
         {
             locked(&self.state).session(number)?.end_operations(kinds);

@@ -9,7 +9,7 @@ use crate::roles::Probe;
 use crate::{Direction, Mode, Secret};
 use aws_lc_sys as aws;
 use std::ptr::{null, null_mut};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 
 owned!(
     /// An EVP_CIPHER_CTX.
@@ -56,7 +56,7 @@ fn select_by_key_length<T>(key: &[u8], choices: [T; 3]) -> Result<T> {
 impl CipherContext {
     fn new() -> Result<Self> {
         // SAFETY: allocates; NULL is checked.
-        not_null(unsafe { aws::EVP_CIPHER_CTX_new() }, Error::HostMemory).map(Self)
+        not_null(unsafe { aws::EVP_CIPHER_CTX_new() }, Code::HostMemory).map(Self)
     }
 
     /// Processes `input` into `out` of the same length, in chunks that fit a C int.
@@ -74,7 +74,7 @@ impl CipherContext {
             let (data, length) = (input.as_ptr(), input.len() as i32);
             aws::EVP_CipherUpdate(self.get(), out.as_mut_ptr(), &mut written, data, length)
         };
-        check(code, Error::FunctionFailed)
+        check(code, Code::FunctionFailed)
     }
 
     #[cold]
@@ -138,8 +138,8 @@ impl BlockCipher {
         unsafe {
             let iv = if iv.is_empty() { null() } else { iv.as_ptr() };
             let code = aws::EVP_CipherInit_ex(context.get(), cipher, null_mut(), key.as_ptr(), iv, encrypt);
-            check(code, Error::FunctionFailed)?;
-            check(aws::EVP_CIPHER_CTX_set_padding(context.get(), 0), Error::FunctionFailed)?;
+            check(code, Code::FunctionFailed)?;
+            check(aws::EVP_CIPHER_CTX_set_padding(context.get(), 0), Code::FunctionFailed)?;
         }
         let probe = Probe::new("AES", key);
         probe.message(iv);
@@ -179,7 +179,7 @@ impl GcmKey {
                 [aws::EVP_aead_aes_128_gcm(), aws::EVP_aead_aes_192_gcm(), aws::EVP_aead_aes_256_gcm()];
             let context =
                 aws::EVP_AEAD_CTX_new(select_by_key_length(key, aeads)?, key.as_ptr(), key.len(), tag_length);
-            not_null(context, Error::MechanismParamInvalid).map(AeadContext)
+            not_null(context, Code::MechanismParamInvalid).map(AeadContext)
         }
     }
 
@@ -210,7 +210,7 @@ impl GcmKey {
                 aad.len(),
             )
         };
-        check(code, Error::FunctionFailed)
+        check(code, Code::FunctionFailed)
     }
 
     /// Verifies and decrypts `input`, the ciphertext followed by the tag, into `out` of the ciphertext's length. On
@@ -238,7 +238,7 @@ impl GcmKey {
                 aad.len(),
             )
         };
-        check(code, Error::EncryptedDataInvalid).inspect_err(|_| out.fill(0))
+        check(code, Code::EncryptedDataInvalid).inspect_err(|_| out.fill(0))
     }
 
     /// Starts a multi-part encryption, which produces the same ciphertext as `seal`.
@@ -250,7 +250,7 @@ impl GcmKey {
             let ciphers = [aws::EVP_aes_128_gcm(), aws::EVP_aes_192_gcm(), aws::EVP_aes_256_gcm()];
             let (raw, cipher) = (stream.context.get(), select_by_key_length(&self.key, ciphers)?);
             let code = aws::EVP_EncryptInit_ex(raw, cipher, null_mut(), self.key.as_ptr(), null());
-            check(code, Error::MechanismParamInvalid)?;
+            check(code, Code::MechanismParamInvalid)?;
         }
         self.restart_seal(&mut stream, iv, aad)?;
         Ok(stream)
@@ -261,12 +261,12 @@ impl GcmKey {
     #[inline(always)]
     pub fn restart_seal(&self, stream: &mut GcmStream, iv: &[u8], aad: &[u8]) -> Result<()> {
         self.probe.messages([iv, aad]);
-        let (raw, failed) = (stream.context.get(), Error::MechanismParamInvalid);
+        let (raw, failed) = (stream.context.get(), Code::MechanismParamInvalid);
         // SAFETY: each pointer is passed with the length of its slice. A NULL output marks the input as additional
         // data.
         unsafe {
             if iv.len() != stream.iv_length {
-                let length = i32::try_from(iv.len()).map_err(|_| failed)?;
+                let length = i32::try_from(iv.len()).map_err(|_| Error::new(failed))?;
                 let code = aws::EVP_CIPHER_CTX_ctrl(raw, aws::EVP_CTRL_AEAD_SET_IVLEN, length, null_mut());
                 check(code, failed)?;
                 stream.iv_length = iv.len();
@@ -319,9 +319,9 @@ impl GcmStream {
         // SAFETY: GCM outputs no final bytes; the tag write is at most `tag.len()` bytes.
         unsafe {
             let raw = self.context.get();
-            check(aws::EVP_EncryptFinal_ex(raw, nothing.as_mut_ptr(), &mut written), Error::FunctionFailed)?;
+            check(aws::EVP_EncryptFinal_ex(raw, nothing.as_mut_ptr(), &mut written), Code::FunctionFailed)?;
             let (get, length) = (aws::EVP_CTRL_AEAD_GET_TAG, tag.len().min(17) as i32);
-            check(aws::EVP_CIPHER_CTX_ctrl(raw, get, length, tag.as_mut_ptr().cast()), Error::FunctionFailed)
+            check(aws::EVP_CIPHER_CTX_ctrl(raw, get, length, tag.as_mut_ptr().cast()), Code::FunctionFailed)
         }
     }
 }
@@ -338,9 +338,9 @@ impl Cmac {
         unsafe {
             let ciphers = [aws::EVP_aes_128_cbc(), aws::EVP_aes_192_cbc(), aws::EVP_aes_256_cbc()];
             let cipher = select_by_key_length(key, ciphers)?;
-            let context = CmacContext(not_null(aws::CMAC_CTX_new(), Error::HostMemory)?);
+            let context = CmacContext(not_null(aws::CMAC_CTX_new(), Code::HostMemory)?);
             let code = aws::CMAC_Init(context.get(), key.as_ptr().cast(), key.len(), cipher, null_mut());
-            check(code, Error::FunctionFailed)?;
+            check(code, Code::FunctionFailed)?;
             Ok(Self { context, probe: Probe::new("AES-CMAC", key) })
         }
     }
@@ -349,14 +349,14 @@ impl Cmac {
         // SAFETY: the pointer and the length come from the same slice.
         check(
             unsafe { aws::CMAC_Update(self.context.get(), data.as_ptr(), data.len()) },
-            Error::FunctionFailed,
+            Code::FunctionFailed,
         )
     }
     pub fn finish(&mut self) -> Result<[u8; 16]> {
         let (mut mac, mut length) = ([0; 16], 0);
         // SAFETY: an AES CMAC has 16 bytes.
         let code = unsafe { aws::CMAC_Final(self.context.get(), mac.as_mut_ptr(), &mut length) };
-        check(code, Error::FunctionFailed)?;
+        check(code, Code::FunctionFailed)?;
         Ok(mac)
     }
 }
@@ -375,7 +375,7 @@ impl Schedule {
                 Direction::Encrypt => aws::AES_set_encrypt_key(bytes, bits, &mut schedule),
                 Direction::Decrypt => aws::AES_set_decrypt_key(bytes, bits, &mut schedule),
             };
-            check(i32::from(code == 0), Error::FunctionFailed)?;
+            check(i32::from(code == 0), Code::FunctionFailed)?;
             Ok(Self(schedule))
         }
     }

@@ -3,7 +3,7 @@
 use super::{check, not_null, owned};
 use crate::Secret;
 use aws_lc_sys as aws;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Result};
 
 owned!(
     /// A BIGNUM, wiped when freed.
@@ -18,7 +18,7 @@ impl Big {
         // BIGNUM.
         not_null(
             unsafe { aws::BN_bin2bn(bytes.as_ptr(), bytes.len(), std::ptr::null_mut()) },
-            Error::HostMemory,
+            Code::HostMemory,
         )
         .map(Self)
     }
@@ -27,7 +27,7 @@ impl Big {
         let mut number = std::ptr::null_mut();
         // SAFETY: the string is NUL-terminated. With a NULL target, AWS-LC allocates a new BIGNUM.
         unsafe { aws::BN_hex2bn(&mut number, digits.as_ptr()) };
-        not_null(number, Error::HostMemory).map(Self)
+        not_null(number, Code::HostMemory).map(Self)
     }
 
     /// Releases ownership of the handle. The receiver must free it.
@@ -54,5 +54,5 @@ pub(crate) fn bytes(number: *const aws::BIGNUM) -> Secret {
 /// Writes a BIGNUM into `out` as big-endian bytes, left-padded with zeros.
 pub(crate) fn write_padded(number: *const aws::BIGNUM, out: &mut [u8]) -> Result<()> {
     // SAFETY: the BIGNUM is valid, and the pointer and the length come from the same slice.
-    check(unsafe { aws::BN_bn2bin_padded(out.as_mut_ptr(), out.len(), number) }, Error::GeneralError)
+    check(unsafe { aws::BN_bn2bin_padded(out.as_mut_ptr(), out.len(), number) }, Code::GeneralError)
 }

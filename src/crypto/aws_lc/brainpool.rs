@@ -8,7 +8,7 @@ use aws_lc_sys as aws;
 use once_cell::race::OnceBox;
 use std::ffi::CStr;
 use std::ptr::null_mut;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Result};
 
 owned!(
     /// An owned EC_GROUP; immutable after construction.
@@ -80,12 +80,12 @@ fn build_group(parameters: DomainParameters) -> Result<Group> {
     // SAFETY: the handles are valid, the parameters are those of one curve, and the setters copy their arguments.
     unsafe {
         let group = aws::EC_GROUP_new_curve_GFp(p.get(), a.get(), b.get(), null_mut());
-        let group = Group(not_null(group, Error::HostMemory)?);
-        let generator = Generator(not_null(aws::EC_POINT_new(group.get()), Error::HostMemory)?);
+        let group = Group(not_null(group, Code::HostMemory)?);
+        let generator = Generator(not_null(aws::EC_POINT_new(group.get()), Code::HostMemory)?);
         let (at, group_of) = (generator.get(), group.get());
         let set = aws::EC_POINT_set_affine_coordinates_GFp(group_of, at, x.get(), y.get(), null_mut());
-        check(set, Error::GeneralError)?;
-        check(aws::EC_GROUP_set_generator(group_of, at, order.get(), one.get()), Error::GeneralError)?;
+        check(set, Code::GeneralError)?;
+        check(aws::EC_GROUP_set_generator(group_of, at, order.get(), one.get()), Code::GeneralError)?;
         Ok(group)
     }
 }

@@ -4,7 +4,7 @@ use super::aes::AeadContext;
 use super::{check, not_null};
 use crate::roles::Probe;
 use aws_lc_sys as aws;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Result};
 
 /// The length of the authentication tag in bytes.
 pub const TAG: usize = 16;
@@ -12,7 +12,7 @@ pub const TAG: usize = 16;
 fn context(key: &[u8; 32]) -> Result<AeadContext> {
     // SAFETY: the AEAD description is static, and the key has the length that the AEAD expects.
     let made = unsafe { aws::EVP_AEAD_CTX_new(aws::EVP_aead_chacha20_poly1305(), key.as_ptr(), 32, TAG) };
-    not_null(made, Error::HostMemory).map(AeadContext)
+    not_null(made, Code::HostMemory).map(AeadContext)
 }
 
 /// Encrypts `plain` into `out`, which receives the ciphertext followed by a tag of [`TAG`] bytes.
@@ -37,7 +37,7 @@ pub fn seal(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], plain: &[u8], out: &mu
             extra_length,
         )
     };
-    check(code, Error::FunctionFailed)
+    check(code, Code::FunctionFailed)
 }
 
 /// Verifies and decrypts `input`, the ciphertext followed by the tag, into `out`, which is [`TAG`] bytes shorter. On
@@ -63,5 +63,5 @@ pub fn open(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], input: &[u8], out: &mu
             extra_length,
         )
     };
-    check(code, Error::EncryptedDataInvalid).inspect_err(|_| out.fill(0))
+    check(code, Code::EncryptedDataInvalid).inspect_err(|_| out.fill(0))
 }

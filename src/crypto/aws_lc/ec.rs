@@ -6,7 +6,7 @@ use super::{brainpool, check, not_null, owned};
 use crate::{Curve, Secret};
 use aws_lc_sys as aws;
 use std::ptr::{null, null_mut};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 
 owned!(
     /// An EC_KEY; immutable after it is made, so any thread may use it.
@@ -37,8 +37,8 @@ impl Handle {
         if let Some(group) = brainpool::group(curve)? {
             // SAFETY: the new key is checked for NULL, and takes its own reference to the group.
             unsafe {
-                let key = Self(not_null(aws::EC_KEY_new(), Error::HostMemory)?);
-                check(aws::EC_KEY_set_group(key.get(), group.get()), Error::HostMemory)?;
+                let key = Self(not_null(aws::EC_KEY_new(), Code::HostMemory)?);
+                check(aws::EC_KEY_set_group(key.get(), group.get()), Code::HostMemory)?;
                 return Ok(key);
             }
         }
@@ -50,7 +50,7 @@ impl Handle {
             _ => return Err(Error::CurveNotSupported),
         };
         // SAFETY: the call only allocates a key, and the result is checked for NULL.
-        not_null(unsafe { aws::EC_KEY_new_by_curve_name(nid) }, Error::HostMemory).map(Self)
+        not_null(unsafe { aws::EC_KEY_new_by_curve_name(nid) }, Code::HostMemory).map(Self)
     }
 
     fn group(&self) -> *const aws::EC_GROUP {
@@ -59,15 +59,15 @@ impl Handle {
     }
 
     /// Decodes a point on this key's curve, or returns `error`.
-    fn point(&self, encoded: &[u8], error: Error) -> Result<Point> {
+    fn point(&self, encoded: &[u8], error: Code) -> Result<Point> {
         // Reject X9.62's hybrid point form. RustCrypto rejects it too, and PKCS#11 does not have it.
         if matches!(encoded.first(), Some(6 | 7)) {
-            return Err(error);
+            return Err(Error::new(error));
         }
         // SAFETY: the handles are valid, and the length is that of the slice. `EC_POINT_oct2point` rejects points that
         // are not on the curve.
         unsafe {
-            let point = Point(not_null(aws::EC_POINT_new(self.group()), Error::HostMemory)?);
+            let point = Point(not_null(aws::EC_POINT_new(self.group()), Code::HostMemory)?);
             let (bytes, length) = (encoded.as_ptr(), encoded.len());
             check(aws::EC_POINT_oct2point(self.group(), point.get(), bytes, length, null_mut()), error)?;
             check(1 - aws::EC_POINT_is_at_infinity(self.group(), point.get()), error)?;
@@ -110,7 +110,7 @@ impl PrivateKey {
             // `EC_KEY_generate_key_fips` also runs the pairwise consistency test that FIPS requires.
             let fips = cfg!(feature = "fips") && brainpool::group(curve)?.is_none();
             let generate = if fips { aws::EC_KEY_generate_key_fips } else { aws::EC_KEY_generate_key };
-            check(generate(key.get()), Error::FunctionFailed)?;
+            check(generate(key.get()), Code::FunctionFailed)?;
             write_padded(aws::EC_KEY_get0_private_key(key.get()), &mut scalar)?;
         }
         Ok(scalar)
@@ -122,12 +122,12 @@ impl PrivateKey {
         let number = Big::from_bytes(scalar)?;
         // SAFETY: the handles are valid, and the setters copy their arguments.
         unsafe {
-            check(1 - aws::BN_is_zero(number.get()), Error::AttributeValueInvalid)?;
-            check(aws::EC_KEY_set_private_key(key.get(), number.get()), Error::AttributeValueInvalid)?;
-            let point = Point(not_null(aws::EC_POINT_new(key.group()), Error::HostMemory)?);
+            check(1 - aws::BN_is_zero(number.get()), Code::AttributeValueInvalid)?;
+            check(aws::EC_KEY_set_private_key(key.get(), number.get()), Code::AttributeValueInvalid)?;
+            let point = Point(not_null(aws::EC_POINT_new(key.group()), Code::HostMemory)?);
             let made = aws::EC_POINT_mul(key.group(), point.get(), number.get(), null(), null(), null_mut());
-            check(made, Error::AttributeValueInvalid)?;
-            check(aws::EC_KEY_set_public_key(key.get(), point.get()), Error::AttributeValueInvalid)?;
+            check(made, Code::AttributeValueInvalid)?;
+            check(aws::EC_KEY_set_public_key(key.get(), point.get()), Code::AttributeValueInvalid)?;
         }
         Ok(Self { key, curve })
     }
@@ -146,7 +146,7 @@ impl PrivateKey {
         // SAFETY: the key is valid, and r and s are read while the signature that owns them is alive.
         unsafe {
             let made = aws::ECDSA_do_sign(prehash.as_ptr(), prehash.len(), self.key.get());
-            let pair = Pair(not_null(made, Error::FunctionFailed)?);
+            let pair = Pair(not_null(made, Code::FunctionFailed)?);
             let (r, s) = signature.split_at_mut(length);
             write_padded(aws::ECDSA_SIG_get0_r(pair.get()), r)?;
             write_padded(aws::ECDSA_SIG_get0_s(pair.get()), s)
@@ -155,13 +155,13 @@ impl PrivateKey {
 
     /// ECDH: the x coordinate of the shared point, field_length bytes.
     pub fn agree(&self, peer: &[u8]) -> Result<Secret> {
-        let point = self.key.point(peer, Error::PublicKeyInvalid)?;
+        let point = self.key.point(peer, Code::PublicKeyInvalid)?;
         let mut shared = Secret::zeroed(self.curve.field_length());
         // SAFETY: the handles are valid, and the output has the length of a field element.
         let written = unsafe {
             aws::ECDH_compute_key(shared.as_mut_ptr().cast(), shared.len(), point.get(), self.key.get(), None)
         };
-        check(i32::from(written == shared.len() as i32), Error::FunctionFailed)?;
+        check(i32::from(written == shared.len() as i32), Code::FunctionFailed)?;
         Ok(shared)
     }
 }
@@ -171,9 +171,9 @@ impl PublicKey {
     /// infinity.
     pub fn new(curve: Curve, point: &[u8]) -> Result<Self> {
         let key = Handle::new(curve)?;
-        let point = key.point(point, Error::AttributeValueInvalid)?;
+        let point = key.point(point, Code::AttributeValueInvalid)?;
         // SAFETY: both handles are valid, and the setter copies the point.
-        check(unsafe { aws::EC_KEY_set_public_key(key.get(), point.get()) }, Error::AttributeValueInvalid)?;
+        check(unsafe { aws::EC_KEY_set_public_key(key.get(), point.get()) }, Code::AttributeValueInvalid)?;
         Ok(Self { key, curve })
     }
 
@@ -194,10 +194,10 @@ impl PublicKey {
         // SAFETY: live handles; set0 takes ownership of both numbers when it returns 1, which it always does for
         // non-NULL numbers.
         unsafe {
-            let pair = Pair(not_null(aws::ECDSA_SIG_new(), Error::HostMemory)?);
-            check(aws::ECDSA_SIG_set0(pair.get(), r.release(), s.release()), Error::GeneralError)?;
+            let pair = Pair(not_null(aws::ECDSA_SIG_new(), Code::HostMemory)?);
+            check(aws::ECDSA_SIG_set0(pair.get(), r.release(), s.release()), Code::GeneralError)?;
             let verified = aws::ECDSA_do_verify(prehash.as_ptr(), prehash.len(), pair.get(), self.key.get());
-            check(verified, Error::SignatureInvalid)
+            check(verified, Code::SignatureInvalid)
         }
     }
 }

@@ -4,7 +4,7 @@ pub use crate::portable::ed25519::{Signed, verify_all};
 
 use super::check;
 use crate::{EdScheme, Secret};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 
 /// The seed followed by the public key, as AWS-LC expects.
 pub struct PrivateKey(Secret);
@@ -52,7 +52,7 @@ impl PrivateKey {
                 }
             }
         };
-        check(code, Error::FunctionFailed)
+        check(code, Code::FunctionFailed)
     }
 }
 
@@ -86,6 +86,6 @@ impl PublicKey {
                 }
             }
         };
-        check(code, Error::SignatureInvalid)
+        check(code, Code::SignatureInvalid)
     }
 }

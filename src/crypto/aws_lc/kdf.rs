@@ -4,7 +4,7 @@ use super::check;
 use crate::roles::Probe;
 use crate::{Hash, Secret};
 use aws_lc_sys as aws;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 
 /// Returns the EVP_MD of a hash, or `None` for BLAKE2b.
 pub(super) fn kind(hash: Hash) -> Option<*const aws::EVP_MD> {
@@ -38,7 +38,7 @@ pub fn pbkdf2(hash: Hash, password: &[u8], salt: &[u8], iterations: u32, length:
         let (salt, salt_size) = (salt.as_ptr(), salt.len());
         aws::PKCS5_PBKDF2_HMAC(text, size, salt, salt_size, iterations, kind, length, out.as_mut_ptr())
     };
-    check(code, Error::MechanismParamInvalid)?;
+    check(code, Code::MechanismParamInvalid)?;
     Ok(out)
 }
 
@@ -60,5 +60,5 @@ pub(crate) fn hkdf(
         let (to, from, size) = (out.as_mut_ptr(), input.as_ptr(), input.len());
         aws::HKDF(to, length, kind, from, size, salt.as_ptr(), salt.len(), info.as_ptr(), info.len())
     };
-    Some(check(code, Error::KeySizeRange).map(|()| out))
+    Some(check(code, Code::KeySizeRange).map(|()| out))
 }

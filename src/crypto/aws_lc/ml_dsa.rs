@@ -8,7 +8,7 @@ use crate::{Secret, portable};
 use aws_lc_sys as aws;
 use once_cell::sync::OnceCell;
 use std::ptr::null_mut;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 
 owned!(
     /// An EVP_PKEY; immutable after it is made, so any thread may use it.
@@ -49,12 +49,12 @@ impl Handle {
     fn private(set: Set, bytes: &[u8]) -> Result<Self> {
         // SAFETY: the pointer and the length come from the same slice.
         let key = unsafe { aws::EVP_PKEY_pqdsa_new_raw_private_key(nid(set), bytes.as_ptr(), bytes.len()) };
-        not_null(key, Error::AttributeValueInvalid).map(Self)
+        not_null(key, Code::AttributeValueInvalid).map(Self)
     }
 
     pub(super) fn call(&self) -> Result<Call> {
         // SAFETY: the key is valid, and the new context takes a reference to it.
-        not_null(unsafe { aws::EVP_PKEY_CTX_new(self.get(), null_mut()) }, Error::HostMemory).map(Call)
+        not_null(unsafe { aws::EVP_PKEY_CTX_new(self.get(), null_mut()) }, Code::HostMemory).map(Call)
     }
 }
 
@@ -96,7 +96,7 @@ impl PrivateKey {
         // SAFETY: the key is valid, and `length` is the buffer's length.
         let code =
             unsafe { aws::EVP_PKEY_get_raw_private_key(self.key.get(), out.as_mut_ptr(), &mut length) };
-        check(code, Error::FunctionFailed)?;
+        check(code, Code::FunctionFailed)?;
         Ok(out)
     }
 
@@ -104,7 +104,7 @@ impl PrivateKey {
         let (mut out, mut length) = (vec![0; self.set.public_length()], self.set.public_length());
         // SAFETY: the key is valid, and `length` is the buffer's length.
         let code = unsafe { aws::EVP_PKEY_get_raw_public_key(self.key.get(), out.as_mut_ptr(), &mut length) };
-        check(code, Error::FunctionFailed)?;
+        check(code, Code::FunctionFailed)?;
         Ok(out)
     }
 
@@ -117,9 +117,9 @@ impl PrivateKey {
         let (call, mut length) = (self.key.call()?, signature.len());
         // SAFETY: the context belongs to a valid key, and each pointer is passed with the length of its slice.
         with_enough_stack(|| unsafe {
-            check(aws::EVP_PKEY_sign_init(call.get()), Error::FunctionFailed)?;
+            check(aws::EVP_PKEY_sign_init(call.get()), Code::FunctionFailed)?;
             let (out, digest) = (signature.as_mut_ptr(), mu.as_ptr());
-            check(aws::EVP_PKEY_sign(call.get(), out, &mut length, digest, mu.len()), Error::FunctionFailed)
+            check(aws::EVP_PKEY_sign(call.get(), out, &mut length, digest, mu.len()), Code::FunctionFailed)
         })
     }
 }
@@ -131,7 +131,7 @@ impl PublicKey {
     pub(crate) fn new(set: Set, public: &[u8]) -> Result<Self> {
         // SAFETY: the pointer and the length come from the same slice.
         let key = unsafe { aws::EVP_PKEY_pqdsa_new_raw_public_key(nid(set), public.as_ptr(), public.len()) };
-        not_null(key, Error::AttributeValueInvalid).map(|key| Self(Handle(key)))
+        not_null(key, Code::AttributeValueInvalid).map(|key| Self(Handle(key)))
     }
 
     /// Verifies a signature, or returns `SignatureInvalid`.
@@ -139,10 +139,10 @@ impl PublicKey {
         let call = self.0.call()?;
         // SAFETY: the context belongs to a valid key, and each pointer is passed with the length of its slice.
         with_enough_stack(|| unsafe {
-            check(aws::EVP_PKEY_verify_init(call.get()), Error::FunctionFailed)?;
+            check(aws::EVP_PKEY_verify_init(call.get()), Code::FunctionFailed)?;
             let (signature_start, length) = (signature.as_ptr(), signature.len());
             let code = aws::EVP_PKEY_verify(call.get(), signature_start, length, mu.as_ptr(), mu.len());
-            check(code, Error::SignatureInvalid)
+            check(code, Code::SignatureInvalid)
         })
     }
 }

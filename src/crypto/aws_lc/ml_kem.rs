@@ -6,7 +6,7 @@ use super::{check, not_null};
 use crate::Secret;
 use crate::ml_kem::{SHARED_SECRET_LENGTH, Set};
 use aws_lc_sys as aws;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 
 fn nid(set: Set) -> i32 {
     match set {
@@ -29,14 +29,14 @@ fn expand(set: Set, seed: &[u8]) -> Result<Secret> {
     // slice.
     unsafe {
         let context = aws::EVP_PKEY_CTX_new_id(aws::EVP_PKEY_KEM, null_mut());
-        let context = Call(not_null(context, Error::HostMemory)?);
-        check(aws::EVP_PKEY_CTX_kem_set_params(context.get(), nid(set)), Error::FunctionFailed)?;
-        check(aws::EVP_PKEY_keygen_init(context.get()), Error::FunctionFailed)?;
+        let context = Call(not_null(context, Code::HostMemory)?);
+        check(aws::EVP_PKEY_CTX_kem_set_params(context.get(), nid(set)), Code::FunctionFailed)?;
+        check(aws::EVP_PKEY_keygen_init(context.get()), Code::FunctionFailed)?;
         let made = aws::EVP_PKEY_keygen_deterministic(context.get(), &mut key, seed.as_ptr(), &mut given);
-        check(made, Error::FunctionFailed)?;
-        let key = Handle::new(not_null(key, Error::FunctionFailed)?);
+        check(made, Code::FunctionFailed)?;
+        let key = Handle::new(not_null(key, Code::FunctionFailed)?);
         let read = aws::EVP_PKEY_get_raw_private_key(key.get(), expanded.as_mut_ptr(), &mut length);
-        check(read, Error::FunctionFailed)?;
+        check(read, Code::FunctionFailed)?;
     }
     Ok(expanded)
 }
@@ -68,12 +68,12 @@ impl PrivateKey {
             let (start, length) = (public.as_ptr(), public.len());
             let key =
                 aws::EVP_PKEY_kem_new_raw_key(nid(set), start, length, expanded.as_ptr(), expanded.len());
-            Handle::new(not_null(key, Error::AttributeValueInvalid)?)
+            Handle::new(not_null(key, Code::AttributeValueInvalid)?)
         };
         // Checks the encodings, the hash, and an encapsulation round trip.
         #[cfg(not(feature = "fips"))]
         // SAFETY: the key handle is valid.
-        check(unsafe { aws::EVP_PKEY_kem_check_key(key.get()) }, Error::AttributeValueInvalid)?;
+        check(unsafe { aws::EVP_PKEY_kem_check_key(key.get()) }, Code::AttributeValueInvalid)?;
         // The FIPS version of AWS-LC cannot validate ML-KEM private keys, so RustCrypto validates the key instead.
         #[cfg(feature = "fips")]
         crate::portable::ml_kem::PrivateKey::from_expanded(set, expanded)?;
@@ -105,7 +105,7 @@ impl PrivateKey {
             let (input, size) = (ciphertext.as_ptr(), ciphertext.len());
             aws::EVP_PKEY_decapsulate(call.get(), secret.as_mut_ptr(), &mut length, input, size)
         };
-        check(code, Error::FunctionFailed)?;
+        check(code, Code::FunctionFailed)?;
         Ok(secret)
     }
 }
@@ -120,10 +120,10 @@ impl PublicKey {
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
         // SAFETY: the pointer and the length come from the same slice.
         let key = unsafe { aws::EVP_PKEY_kem_new_raw_public_key(nid(set), public.as_ptr(), public.len()) };
-        let key = Handle::new(not_null(key, Error::AttributeValueInvalid)?);
+        let key = Handle::new(not_null(key, Code::AttributeValueInvalid)?);
         #[cfg(not(feature = "fips"))]
         // SAFETY: the context belongs to a valid key.
-        check(unsafe { aws::EVP_PKEY_public_check(key.call()?.get()) }, Error::AttributeValueInvalid)?;
+        check(unsafe { aws::EVP_PKEY_public_check(key.call()?.get()) }, Code::AttributeValueInvalid)?;
         #[cfg(feature = "fips")]
         crate::portable::ml_kem::PublicKey::new(set, public)?;
         Ok(Self { set, key })
@@ -144,7 +144,7 @@ impl PublicKey {
             let (out, shared) = (ciphertext.as_mut_ptr(), secret.as_mut_ptr());
             aws::EVP_PKEY_encapsulate(call.get(), out, &mut length, shared, &mut size)
         };
-        check(code, Error::FunctionFailed)?;
+        check(code, Code::FunctionFailed)?;
         Ok((ciphertext, secret))
     }
 }

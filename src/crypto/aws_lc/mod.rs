@@ -22,22 +22,22 @@ pub mod rsa;
 pub(crate) mod sha;
 pub mod x25519;
 
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 
 /// Maps AWS-LC's return code 1 to `Ok`. Anything else clears the thread's error queue and returns `error`.
-fn check(code: std::os::raw::c_int, error: Error) -> Result<()> {
+fn check(code: std::os::raw::c_int, error: Code) -> Result<()> {
     if code == 1 {
         return Ok(());
     }
     clear_errors();
-    Err(error)
+    Err(Error::new(error))
 }
 
 /// Returns the handle, or `error` if the handle is NULL.
-fn not_null<T>(handle: *mut T, error: Error) -> Result<std::ptr::NonNull<T>> {
+fn not_null<T>(handle: *mut T, error: Code) -> Result<std::ptr::NonNull<T>> {
     std::ptr::NonNull::new(handle).ok_or_else(|| {
         clear_errors();
-        error
+        Error::new(error)
     })
 }
 

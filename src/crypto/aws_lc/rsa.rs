@@ -5,7 +5,7 @@ use super::{check, not_null, owned};
 use crate::{Hash, RsaParts, RsaPublic, Secret, cancellation, pkcs1, portable};
 use aws_lc_sys as aws;
 use std::ptr::null_mut;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 
 owned!(
     /// An RSA key.
@@ -38,7 +38,7 @@ impl Handle {
             let (data, length) = (input.as_ptr(), input.len());
             operation(self.get(), &mut written, out.as_mut_ptr(), out.len(), data, length, padding)
         };
-        check(code, error)?;
+        check(code, error.code())?;
         Ok(written)
     }
 }
@@ -68,7 +68,7 @@ impl PrivateKey {
         let exponent = Big::from_bytes(public_exponent)?;
         // SAFETY: the handles are valid. The components belong to the key, and are copied before the key is freed.
         unsafe {
-            let key = Handle(not_null(aws::RSA_new(), Error::HostMemory)?);
+            let key = Handle(not_null(aws::RSA_new(), Code::HostMemory)?);
             // `RSA_generate_key_fips` supports only the exponent 65537, and sizes that are multiples of 128 bits.
             let fips = cfg!(feature = "fips") && public_exponent == [1, 0, 1] && bits.is_multiple_of(128);
             let mut progress: aws::BN_GENCB = std::mem::zeroed();
@@ -78,7 +78,7 @@ impl PrivateKey {
             } else {
                 aws::RSA_generate_key_ex(key.get(), bits as i32, exponent.get(), &mut progress)
             };
-            check(made, Error::FunctionFailed)?;
+            check(made, Code::FunctionFailed)?;
             let raw = key.get();
             Ok(RsaParts {
                 public: RsaPublic {
@@ -112,8 +112,8 @@ impl PrivateKey {
         // SAFETY: the BIGNUMs are valid, and AWS-LC copies them.
         unsafe {
             let made = aws::RSA_new_private_key(n, e, d, p, q, dp, dq, qinv);
-            let key = Handle(not_null(made, Error::AttributeValueInvalid)?);
-            check(aws::RSA_check_key(key.get()), Error::AttributeValueInvalid)?;
+            let key = Handle(not_null(made, Code::AttributeValueInvalid)?);
+            check(aws::RSA_check_key(key.get()), Code::AttributeValueInvalid)?;
             Ok(Self { key, length: public.length, bits: public.bits, rejection_key: parts.rejection_key() })
         }
     }
@@ -194,7 +194,7 @@ impl PublicKey {
                 return Err(Error::AttributeValueInvalid);
             }
             let key =
-                Handle(not_null(aws::RSA_new_public_key(n.get(), e.get()), Error::AttributeValueInvalid)?);
+                Handle(not_null(aws::RSA_new_public_key(n.get(), e.get()), Code::AttributeValueInvalid)?);
             Ok(Self { key, length: public.modulus.len(), bits })
         }
     }

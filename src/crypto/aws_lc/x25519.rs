@@ -2,7 +2,7 @@
 
 use super::check;
 use crate::Secret;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Result};
 
 /// Computes the public key. Any 32 bytes are a valid private key.
 pub fn public(private: &[u8; 32]) -> [u8; 32] {
@@ -18,6 +18,6 @@ pub fn agree(private: &[u8; 32], peer: &[u8; 32]) -> Result<Secret> {
     let mut shared = Secret::zeroed(32);
     // SAFETY: all three buffers have the 32 bytes that the function requires.
     let code = unsafe { aws_lc_sys::X25519(shared.as_mut_ptr(), private.as_ptr(), peer.as_ptr()) };
-    check(code, Error::PublicKeyInvalid)?;
+    check(code, Code::PublicKeyInvalid)?;
     Ok(shared)
 }

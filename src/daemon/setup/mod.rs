@@ -25,7 +25,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::notices::queue_notice;
 use strongroom_managed::control::{ControlClient, ControlError};
 use strongroom_managed::etcd::{self, EtcdVersion};
@@ -403,12 +403,12 @@ impl HostSetup {
 }
 
 pub fn map_invalid_name_error(error: Error) -> Failure {
-    match error {
-        Error::ArgumentsBad => {
+    match error.code() {
+        Code::ArgumentsBad => {
             Failure::new("A host name must have 1 to 64 visible ASCII characters and no spaces.")
                 .hint("choose a valid name with --name.")
         }
-        other => other.into(),
+        _ => error.into(),
     }
 }
 

@@ -4,7 +4,7 @@ use super::{ApproverKey, ApproverSecret};
 use crate::config::passphrase_spellings;
 use std::fmt::{self, Display};
 use std::ops::RangeInclusive;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_base::format::{from_hex, hex};
 use strongroom_base::pasted::JoinedWords;
 use strongroom_crypto::aes::GcmKey;
@@ -59,7 +59,7 @@ impl ApproverKeyFile {
         let mut attempts =
             passphrase_spellings(passphrase).into_iter().map(|spelling| self.decrypt_exactly(&spelling));
         attempts
-            .find(|attempt| !matches!(attempt, Err(Error::PinIncorrect)))
+            .find(|attempt| Code::of_result(&attempt) != Some(Code::PinIncorrect))
             .unwrap_or(Err(Error::PinIncorrect))
     }
 

@@ -9,7 +9,7 @@ use super::{Key, Mechanism, Params, key, strength};
 use crate::mechanism::params::{Prf, TlsKeys, TlsSecretParams};
 use crate::object::Object;
 use cryptoki_sys::*;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_crypto::derive::AgreementKdf;
 use strongroom_crypto::{Curve, Edwards, Hash};
 
@@ -20,12 +20,12 @@ const MIN_LEGACY_STRENGTH: u64 = 80;
 
 /// A failed FIPS approval check: the PKCS#11 error to return, and an explanation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ApprovalFailure(pub Error, pub &'static str);
+pub struct ApprovalFailure(pub Code, pub &'static str);
 
 impl ApprovalFailure {
     /// Converts to the error that a slot with `approved_only` returns.
     pub fn into_error(self) -> Error {
-        self.0.because(format_args!("{} (the slot has `approved_only = true`)", self.1))
+        Error::new(self.0).because(format_args!("{} (the slot has `approved_only = true`)", self.1))
     }
 }
 
@@ -57,7 +57,7 @@ impl FipsService<'_> {
         if raw && !matches!(self.derived_key_type, None | Some(CKK_GENERIC_SECRET | CKK_HKDF)) {
             let reason =
                 "the result of a key agreement without a KDF must be a generic secret or an HKDF key";
-            return Err(ApprovalFailure(Error::TemplateInconsistent, reason));
+            return Err(ApprovalFailure(Code::TemplateInconsistent, reason));
         }
         Ok(())
     }
@@ -65,20 +65,20 @@ impl FipsService<'_> {
     /// Checks the key's type and strength, and the parameter rules that depend on the key.
     fn check_key(&self, key: &Key) -> ApprovalResult {
         check_key_type(key.object())
-            .map_err(|reason| ApprovalFailure(Error::KeyFunctionNotPermitted, reason))?;
+            .map_err(|reason| ApprovalFailure(Code::KeyFunctionNotPermitted, reason))?;
         let bits = strength::key_strength(key);
         if bits < if applies_protection(self.usage) { MIN_STRENGTH_TO_PROTECT } else { MIN_LEGACY_STRENGTH } {
-            return Err(ApprovalFailure(Error::KeySizeRange, "the key is too weak for this operation"));
+            return Err(ApprovalFailure(Code::KeySizeRange, "the key is too weak for this operation"));
         }
         // FIPS 204 §5.4, FIPS 205 §10.2: the hash must be as strong as the key.
         if applies_protection(self.usage) && hash_strength(self.mechanism.id).is_some_and(|hash| hash < bits)
         {
             return Err(ApprovalFailure(
-                Error::KeySizeRange,
+                Code::KeySizeRange,
                 "the mechanism's hash function is weaker than the signing key",
             ));
         }
-        let refused = |reason| Err(ApprovalFailure(Error::MechanismParamInvalid, reason));
+        let refused = |reason| Err(ApprovalFailure(Code::MechanismParamInvalid, reason));
         match self.params {
             // FIPS 186-5 has Ed25519, Ed25519ph, Ed448 and Ed448ph, but no Ed25519ctx.
             Params::Eddsa { prehash: false, context } if key.size() == 255 && !context.is_empty() => {
@@ -104,7 +104,7 @@ fn applies_protection(usage: u64) -> bool {
 /// Checks that the mechanism itself is FIPS-approved, regardless of the key and parameters.
 pub(crate) fn check_mechanism(row: &Mechanism) -> ApprovalResult {
     if !row.approved {
-        return Err(ApprovalFailure(Error::MechanismInvalid, "the mechanism is not FIPS-approved"));
+        return Err(ApprovalFailure(Code::MechanismInvalid, "the mechanism is not FIPS-approved"));
     }
     let outside = |key_type: &u64| matches!(*key_type, CKK_SLH_DSA | CKK_HSS);
     // CKM_PUB_KEY_FROM_PRIV_KEY performs no cryptography, so it is approved even for key types that the FIPS module
@@ -113,7 +113,7 @@ pub(crate) fn check_mechanism(row: &Mechanism) -> ApprovalResult {
         || matches!(row.id, CKM_HASH_ML_DSA_SHAKE128 | CKM_HASH_ML_DSA_SHAKE256 | CKM_RSA_X9_31_KEY_PAIR_GEN);
     if strongroom_crypto::IS_FIPS_BUILD && outside {
         return Err(ApprovalFailure(
-            Error::MechanismInvalid,
+            Code::MechanismInvalid,
             "the FIPS cryptographic module does not implement this mechanism",
         ));
     }
@@ -193,7 +193,7 @@ fn check_params(params: &Params, usage: u64) -> ApprovalResult {
         ),
         _ => return Ok(()),
     };
-    if is_approved { Ok(()) } else { Err(ApprovalFailure(Error::MechanismParamInvalid, reason)) }
+    if is_approved { Ok(()) } else { Err(ApprovalFailure(Code::MechanismParamInvalid, reason)) }
 }
 
 /// Checks that the key's type and curve are FIPS-approved for at least one use. Returns an explanation if they are not.
@@ -225,11 +225,11 @@ pub fn object(object: &Object) -> ApprovalResult {
     if object.key_type().is_none() {
         return Ok(());
     }
-    check_key_type(object).map_err(|reason| ApprovalFailure(Error::AttributeValueInvalid, reason))?;
+    check_key_type(object).map_err(|reason| ApprovalFailure(Code::AttributeValueInvalid, reason))?;
     let min_strength =
         if object.class() == CKO_PUBLIC_KEY { MIN_LEGACY_STRENGTH } else { MIN_STRENGTH_TO_PROTECT };
     if strength::object_strength(object) < min_strength {
-        return Err(ApprovalFailure(Error::KeySizeRange, "the key is too weak"));
+        return Err(ApprovalFailure(Code::KeySizeRange, "the key is too weak"));
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use super::{Key, Mechanism, ParamShape, Params, Transform, row, secret};
 use crate::flows::data_key;
 use cryptoki_sys::*;
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::aes::BlockCipher;
 use strongroom_crypto::{Direction, Mode, Secret, types};
 
@@ -20,14 +20,14 @@ fn buffered_cipher(
     f: impl Fn(&[u8], &mut [u8]) -> Result<()> + Send + 'static,
 ) -> Box<dyn Transform> {
     let wrong_length = match direction {
-        Direction::Encrypt => Error::DataLenRange,
-        Direction::Decrypt => Error::EncryptedDataLenRange,
+        Direction::Encrypt => Code::DataLenRange,
+        Direction::Decrypt => Code::EncryptedDataLenRange,
     };
     Box::new(BufferedTransform::new(
         |input| input,
         move |input, out| {
             if input.len() < BLOCK_SIZE {
-                return Err(wrong_length);
+                return Err(Error::new(wrong_length));
             }
             f(input, &mut out[..input.len()])?;
             Ok(input.len())

@@ -10,7 +10,7 @@ use crate::flows::{Derivation, DerivedBytes, private_key};
 use crate::object::Object;
 use cryptoki_sys::*;
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::derive::AgreementKdf;
 use strongroom_crypto::{Hash, ec};
 
@@ -97,9 +97,9 @@ pub(super) fn agree(
     peer: &[u8],
     kdf: Option<(AgreementKdf, &[u8])>,
 ) -> Result<DerivedBytes> {
-    private_key::agree(call, peer, kdf).map_err(|error| match error {
-        Error::PublicKeyInvalid => Error::MechanismParamInvalid,
-        other => other,
+    private_key::agree(call, peer, kdf).map_err(|error| match error.code() {
+        Code::PublicKeyInvalid => error.recode(Code::MechanismParamInvalid),
+        _ => error,
     })
 }
 

@@ -7,7 +7,7 @@ use super::{KeyMaterial, Params, dh, edwards, hss, ml_dsa, ml_kem, montgomery, s
 use crate::object::template::ObjectBuilder;
 use crate::object::{AttributeType, Object, Value, rules};
 use cryptoki_sys::*;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::der::{self, DerReader, OCTET_STRING, OID, SEQUENCE};
 use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_crypto::{
@@ -23,8 +23,8 @@ pub fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let Some(key_type) = object.key_type() else {
         return check_certificate_hash(object).map(|()| Vec::new());
     };
-    let material = validate_key_material(object, key_type).map_err(|error| match error {
-        Error::CurveNotSupported | Error::DomainParamsInvalid => error,
+    let material = validate_key_material(object, key_type).map_err(|error| match error.code() {
+        Code::CurveNotSupported | Code::DomainParamsInvalid => error,
         _ if key_type == CKK_DES3 && object.bytes(CKA_VALUE).len() == triple_des::KEY_LENGTH => error,
         _ => error.because(describe_valid_material(object, key_type)),
     })?;

@@ -9,7 +9,7 @@ use crate::config::AllowSwitch;
 use crate::object::Object;
 use cryptoki_sys::*;
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::portable::x931;
 use strongroom_crypto::{Direction, Hash, RsaParts, Secret, rsa};
 
@@ -115,10 +115,10 @@ fn start_decryption(
 /// Maps `DataInvalid` and `DataLenRange` to `EncryptedDataInvalid` and `EncryptedDataLenRange`. Other errors are
 /// unchanged.
 fn map_to_encrypted_data_error(error: Error) -> Error {
-    match error {
-        Error::DataInvalid => Error::EncryptedDataInvalid,
-        Error::DataLenRange => Error::EncryptedDataLenRange,
-        other => other,
+    match error.code() {
+        Code::DataInvalid => error.recode(Code::EncryptedDataInvalid),
+        Code::DataLenRange => error.recode(Code::EncryptedDataLenRange),
+        _ => error,
     }
 }
 

@@ -4,7 +4,7 @@
 
 use super::{Key, Params};
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::{Hash, Secret, aes};
 
 /// Returns the AES key length in bytes, the OAEP hash, the MGF1 hash and the label.
@@ -44,10 +44,10 @@ pub(crate) fn unwrap(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<S
 }
 
 fn hide_decryption_failure_cause(error: Error) -> Error {
-    match error {
-        Error::DataInvalid | Error::DataLenRange | Error::EncryptedDataLenRange => {
-            Error::EncryptedDataInvalid
+    match error.code() {
+        Code::DataInvalid | Code::DataLenRange | Code::EncryptedDataLenRange => {
+            error.recode(Code::EncryptedDataInvalid)
         }
-        other => other,
+        _ => error,
     }
 }

@@ -245,30 +245,29 @@ impl Value {
     /// an unknown type, and `AttributeValueInvalid` for a wrong length. Any nonzero CK_BBOOL is true. Big integers pass
     /// through [`normalize_big_integer`]. The `pkcs11` crate reads nested templates.
     pub fn from_c(kind: AttributeType, bytes: &[u8]) -> Result<Value> {
-        let invalid = Error::AttributeValueInvalid;
         Ok(match shape(kind).ok_or(Error::AttributeTypeInvalid)? {
             AttributeShape::Bool => match bytes {
                 [byte] => Value::Bool(*byte != 0),
-                _ => return Err(invalid),
+                _ => return Err(Error::AttributeValueInvalid),
             },
-            AttributeShape::Ulong => Value::Ulong(parse_ck_ulong(bytes).ok_or(invalid)?),
+            AttributeShape::Ulong => Value::Ulong(parse_ck_ulong(bytes).ok_or(Error::AttributeValueInvalid)?),
             AttributeShape::Bytes => Value::Bytes(normalize_big_integer(kind, bytes).to_vec()),
             AttributeShape::Secret => Value::Secret(Secret::from(normalize_big_integer(kind, bytes))),
             AttributeShape::Date if bytes.is_empty() => Value::Date(None),
             AttributeShape::Date => {
-                let date: [u8; 8] = bytes.try_into().map_err(|_| invalid)?;
+                let date: [u8; 8] = bytes.try_into().map_err(|_| Error::AttributeValueInvalid)?;
                 if date.iter().all(u8::is_ascii_digit) {
                     Value::Date(Some(date))
                 } else {
-                    return Err(invalid);
+                    return Err(Error::AttributeValueInvalid);
                 }
             }
             AttributeShape::Mechanisms => {
                 let numbers =
                     bytes.chunks(size_of::<CK_ULONG>()).map(parse_ck_ulong).collect::<Option<Vec<_>>>();
-                Value::Mechanisms(numbers.ok_or(invalid)?)
+                Value::Mechanisms(numbers.ok_or(Error::AttributeValueInvalid)?)
             }
-            AttributeShape::Template => return Err(invalid),
+            AttributeShape::Template => return Err(Error::AttributeValueInvalid),
         })
     }
 

@@ -19,7 +19,7 @@ use super::{
 use crate::config::is_drop_in;
 use cache::{CacheKey, CreationContext};
 use cryptoki_sys::*;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::{Curve, Hash, Secret, pkcs8};
 
 /// How an object is created. This determines CKA_LOCAL, CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE, and which
@@ -208,9 +208,9 @@ impl ObjectBuilder {
         if matches!(class, CKO_PROFILE | CKO_VALIDATION) {
             return Err(Error::AttributeValueInvalid);
         }
-        let rows = AttributeRules::new(class, key_type).map_err(|error| match error {
-            Error::TemplateIncomplete => error.because("the template lacks CKA_KEY_TYPE"),
-            other => other.because(rules::describe_unsupported_type(class, key_type)),
+        let rows = AttributeRules::new(class, key_type).map_err(|error| match error.code() {
+            Code::TemplateIncomplete => error.because("the template lacks CKA_KEY_TYPE"),
+            _ => error.because(rules::describe_unsupported_type(class, key_type)),
         })?;
         let mut object = Object::with_capacity(INITIAL_ATTRIBUTE_CAPACITY);
         object.set(CKA_CLASS, Value::Ulong(class));

@@ -7,7 +7,7 @@ use crate::batch::{Batch, Method};
 use crate::crypto::input::InputSource;
 use crate::crypto::task::{self, OperationError, append_to_buffer};
 use std::time::{Duration, Instant};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Cause, Code, Error};
 use strongroom_client::admin::{OperationInput, PipelinedOperation, Session};
 use strongroom_model::Purpose;
 use strongroom_model::token::Handle;
@@ -31,20 +31,20 @@ enum ErrorScope {
     Batch,
 }
 
-fn scope_of(error: Error) -> ErrorScope {
-    match error {
-        Error::DataInvalid | Error::DataLenRange | Error::SignatureInvalid | Error::SignatureLenRange => {
+fn scope_of(code: Code) -> ErrorScope {
+    match code {
+        Code::DataInvalid | Code::DataLenRange | Code::SignatureInvalid | Code::SignatureLenRange => {
             ErrorScope::Input
         }
-        Error::DeviceError
-        | Error::DeviceMemory
-        | Error::DeviceRemoved
-        | Error::GeneralError
-        | Error::HostMemory
-        | Error::Pending
-        | Error::TokenNotPresent
-        | Error::TokenNotRecognized
-        | Error::TokenWriteProtected => ErrorScope::Host,
+        Code::DeviceError
+        | Code::DeviceMemory
+        | Code::DeviceRemoved
+        | Code::GeneralError
+        | Code::HostMemory
+        | Code::Pending
+        | Code::TokenNotPresent
+        | Code::TokenNotRecognized
+        | Code::TokenWriteProtected => ErrorScope::Host,
         _ => ErrorScope::Batch,
     }
 }
@@ -87,15 +87,15 @@ impl<'a> Worker<'a> {
                 Ok(signature) => finished.push((position, Ok(signature))),
                 Err(OperationError::Failed(failure)) => finished.push((position, Err(failure))),
                 Err(OperationError::Refused(error)) => {
-                    match scope_of(error) {
+                    match scope_of(error.code()) {
                         ErrorScope::Input => {
                             finished.push((position, Err(error.into())));
                             continue;
                         }
                         ErrorScope::Host => host_error = host_error.or(Some(error)),
                         ErrorScope::Batch => {
+                            is_only_closed &= error.is(Cause::KeyClosed);
                             refusal = refusal.or(Some(error));
-                            is_only_closed &= error == Error::KeyClosed;
                         }
                     }
                     unfinished.push((position, job));
@@ -106,7 +106,7 @@ impl<'a> Worker<'a> {
         if let Some(refusal) = stop_cause.take_if(|_| is_only_closed) {
             // The key may be open at another host.
             self.batch.queue.record_closed_key(refusal);
-            host_error = Some(Error::KeyClosed);
+            host_error = Some(Error::KeyFunctionNotPermitted.with_cause(Cause::KeyClosed));
         }
         self.batch.queue.give_back(finished, unfinished, stop_cause);
         host_error.map_or(Ok(true), |error| Err(fail_in_session(self.session, error)))
@@ -141,11 +141,12 @@ impl<'a> Worker<'a> {
         let mut refusal = None;
         let outputs = jobs.iter_mut().map(|(_, job)| {
             let output = refusal
+                .clone()
                 .map_or_else(|| self.run_step_by_step(job), |error| Err(OperationError::Refused(error)));
-            if let Err(OperationError::Refused(error)) = output
-                && !matches!(scope_of(error), ErrorScope::Input)
+            if let Err(OperationError::Refused(error)) = &output
+                && !matches!(scope_of(error.code()), ErrorScope::Input)
             {
-                refusal = Some(error);
+                refusal = Some(error.clone());
             }
             output
         });
@@ -170,8 +171,10 @@ impl<'a> Worker<'a> {
             _ => task::run(session, purpose, source, &mut append_to_buffer(&mut output)),
         };
         // Some mechanisms collect the whole message, so a lack of memory concerns only this input.
-        if let Err(OperationError::Refused(error @ Error::HostMemory)) = result {
-            return Err(OperationError::Failed(error.into()));
+        if let Err(OperationError::Refused(error)) = &result
+            && *error == Error::HostMemory
+        {
+            return Err(OperationError::Failed(error.clone().into()));
         }
         if let Err(OperationError::Failed(_)) = result {
             // The file could not be read to its end. End the operation without signing a part of it: a single-part call

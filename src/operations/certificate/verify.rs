@@ -9,7 +9,7 @@ use der::oid::ObjectIdentifier;
 use der::oid::db::DB;
 use der::oid::db::rfc5912::{ID_DSA, ID_EC_PUBLIC_KEY, ID_MGF_1, ID_RSASSA_PSS, ID_SHA_1, RSA_ENCRYPTION};
 use der::{Decode, Encode, Sequence};
-use strongroom_base::error::Error;
+use strongroom_base::error::Code;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_crypto::pkcs8::{self, PublicKey};
@@ -238,7 +238,7 @@ pub(crate) fn is_signed_by(
     session.destroy(created)?;
     match verified {
         Ok(()) => Ok(true),
-        Err(Error::SignatureInvalid | Error::SignatureLenRange) => Ok(false),
+        Err(error) if matches!(error.code(), Code::SignatureInvalid | Code::SignatureLenRange) => Ok(false),
         Err(error) => Err(error.into()),
     }
 }

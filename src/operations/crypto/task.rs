@@ -10,7 +10,7 @@ use crate::key::state::{self, KeyState};
 use crate::parameters::PreparedParams;
 use cryptoki_sys::*;
 use std::rc::Rc;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Cause, Code, Error};
 use strongroom_base::hint::hint;
 use strongroom_base::notices::{queue_notice, take_reasons};
 use strongroom_client::admin::{OperationInput, PipelinedOperation, Session};
@@ -55,7 +55,7 @@ pub(crate) type ChunkCallback<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failu
 
 /// Builds the failure for an operation that could not start, with advice if the key's state is the cause.
 pub fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
-    if !matches!(error, Error::KeyFunctionNotPermitted | Error::KeyClosed) {
+    if error != Error::KeyFunctionNotPermitted {
         return error.into();
     }
     let values = session.attributes(key, state::STATE_ATTRIBUTES).unwrap_or_default();
@@ -74,7 +74,7 @@ pub fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
                 `key set-validity`."
             ),
         ),
-        _ if error == Error::KeyClosed => {
+        _ if error.is(Cause::KeyClosed) => {
             ("is closed", hint!("have its approvers open it: see `strongroom key open --help`."))
         }
         _ => ("may not be used for this operation", error.remedy().into()),
@@ -102,12 +102,12 @@ pub(crate) fn reauthenticate(
         return Ok(());
     }
 
-    session.confirm(user.password()?).map_err(|error| match error {
-        Error::FunctionNotSupported => {
+    session.confirm(user.password()?).map_err(|error| match error.code() {
+        Code::FunctionNotSupported => {
             Failure::new("This key requires the password for each use, which the service does not support.")
                 .hint("restart the service with the installed version.")
         }
-        other => other.into(),
+        _ => error.into(),
     })
 }
 
@@ -212,7 +212,7 @@ impl CryptoTask {
             match decrypt_in_two_passes(session, source, emit) {
                 // An older `strongroom serve` does not support two-pass decryption. The decryption is still active
                 // after this error, so finish it in a single pass.
-                Err(OperationError::Refused(Error::FunctionNotSupported)) => {}
+                Err(OperationError::Refused(error)) if error == Error::FunctionNotSupported => {}
                 done => return done,
             }
         }
@@ -245,9 +245,11 @@ impl CryptoTask {
                 }
                 return Ok(None);
             }
-            Err(OperationError::Refused(
-                error @ (Error::EncryptedDataInvalid | Error::EncryptedDataLenRange),
-            )) => error,
+            Err(OperationError::Refused(error))
+                if matches!(error.code(), Code::EncryptedDataInvalid | Code::EncryptedDataLenRange) =>
+            {
+                error
+            }
             Err(ended) => return Err(ended.into()),
         };
         let mut untried = Vec::new();

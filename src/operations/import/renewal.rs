@@ -159,7 +159,7 @@ impl Renewal {
             return Ok(());
         }
         match session.checks_certificate_dates() {
-            Err(Error::FunctionNotSupported) => Err(failure!(
+            Err(error) if error == Error::FunctionNotSupported => Err(failure!(
                 "The certificate {}, but this service would finish its key's rotation; nothing was imported.",
                 self.describe_invalidity()
             )

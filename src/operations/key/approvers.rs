@@ -4,7 +4,7 @@ use crate::key::find::find_by_name;
 use cryptoki_sys::{CKO_PRIVATE_KEY, CKO_SECRET_KEY};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeSet;
-use strongroom_base::error::Error;
+use strongroom_base::error::Code;
 use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_model::approval::{Approver, ApproverKey};
@@ -66,12 +66,12 @@ pub fn read_approvers(session: &Session, key: Handle) -> Result<Option<KeyApprov
 
 impl NamedApprovers {
     pub fn choose(session: &Session, needs: usize, names: &[String]) -> Result<NamedApprovers, Failure> {
-        let registered = session.approvers().map_err(|error| match error {
-            Error::FunctionNotSupported => {
+        let registered = session.approvers().map_err(|error| match error.code() {
+            Code::FunctionNotSupported => {
                 Failure::new("The service is too old for closed keys; nothing was changed.")
                     .hint("upgrade Strongroom on that host, and restart its service.")
             }
-            other => other.into(),
+            _ => error.into(),
         })?;
         let find = |name: &String| {
             let found = registered.iter().find(|approver| approver.name == *name);

@@ -11,7 +11,7 @@ use std::mem::ManuallyDrop;
 use std::ptr::{null_mut, with_exposed_provenance_mut};
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Code, Error, Result, without_error_logging};
 use strongroom_client::pkcs11::is_session_object;
 use strongroom_client::pkcs11::slot::{Call, ClientSlotState, Slot};
 use strongroom_crypto::guarded::heap;
@@ -260,7 +260,7 @@ fn forward_to_service(
     // The dry run has no token, so a valid call succeeds or fails at the session or slot lookup. Any other error means
     // that an argument is invalid.
     call.argument_error = (!matches!(dry_run, CKR_OK | CKR_SESSION_HANDLE_INVALID | CKR_SLOT_ID_INVALID))
-        .then(|| Error::of(dry_run));
+        .then(|| Code::of(dry_run));
     call_arguments::describe_call(&mut call, function, arguments);
     slot.execute_with_prefetch(&mut call, &mut |response| {
         response_validation::copy_response_to_caller(function, response, &regions)

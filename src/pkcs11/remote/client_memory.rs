@@ -6,7 +6,7 @@ use crate::calls_are_intercepted;
 use cryptoki_sys::{CK_RV, CKR_FUNCTION_NOT_SUPPORTED, CKR_VENDOR_DEFINED};
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::guarded::heap;
 use strongroom_protocol::function::Function;
 use strongroom_protocol::native::{MemoryRegion, MessageWriter, Request};
@@ -111,12 +111,14 @@ pub struct ServedCall {
 }
 
 impl ServedCall {
-    /// How a C function returns [`Error::KeyClosed`] to [`reply`]. No program sees this code.
+    /// How a C function returns an error whose cause is a closed key to [`reply`]. No program sees this code.
     pub(crate) const KEY_CLOSED: CK_RV = CKR_VENDOR_DEFINED + 1;
 
     pub fn of(code: CK_RV) -> ServedCall {
         match code {
-            ServedCall::KEY_CLOSED => ServedCall { code: Error::KeyClosed.rv(), is_key_closed: true },
+            ServedCall::KEY_CLOSED => {
+                ServedCall { code: Code::KeyFunctionNotPermitted.rv(), is_key_closed: true }
+            }
             _ => ServedCall { code, is_key_closed: false },
         }
     }

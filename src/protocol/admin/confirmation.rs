@@ -25,8 +25,8 @@ impl Confirmation {
     ) -> Result<Confirmation, Error> {
         let is_pending = match changed {
             Ok(_) => false,
-            Err(Error::Pending) => true,
-            Err(error) => return Err(*error),
+            Err(error) if *error == Error::Pending => true,
+            Err(error) => return Err(error.clone()),
         };
         let answer = unconfirmed_members();
         Ok(Confirmation { is_pending, is_unknown: answer.is_err(), unconfirmed: answer.ok().flatten() })

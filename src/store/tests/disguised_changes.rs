@@ -41,7 +41,7 @@ fn assert_detected(name: &str, deleted: bool, tamper: impl Fn(&Connection)) {
                     victim_version(change, kind)
                 }),
             ];
-            assert_eq!(results, [Err(Error::DeviceError); 3], "{kind:?}: {name}");
+            assert_eq!(results, [const { Err(Error::DeviceError) }; 3], "{kind:?}: {name}");
             assert_ne!(store.verify().map(|report| report.faults), Ok(Vec::new()), "{kind:?}: {name}");
         }
     }
@@ -97,10 +97,13 @@ fn uncommitted_and_failed_changes_to_a_neighbour_are_no_tampering() {
                 assert_eq!(victim_version(change, kind), Ok(Some(1)));
                 change.write_state()?;
                 assert_eq!(victim_version(change, kind), Ok(Some(1)));
-                outcome
+                outcome.clone()
             });
             assert_eq!(result, outcome);
-            assert_eq!(stores.each_ref().map(|store| victim_version(store, kind)), [Ok(Some(1)); 2]);
+            assert_eq!(
+                stores.each_ref().map(|store| victim_version(store, kind)),
+                [const { Ok(Some(1)) }; 2]
+            );
         }
     }
     assert!(stores[0].verify().unwrap().faults.is_empty());

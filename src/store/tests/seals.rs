@@ -306,9 +306,8 @@ fn concurrent_seal_changes_are_safe() {
             scope.spawn(|| {
                 let store = Store::open(&config).unwrap();
                 for _ in 0..15 {
-                    match rotate_seal_key(&store, &config.seal) {
-                        Ok(_) | Err(Error::FunctionFailed) => {}
-                        Err(error) => panic!("{error:?}"),
+                    if let Err(error) = rotate_seal_key(&store, &config.seal) {
+                        assert_eq!(error, Error::FunctionFailed);
                     }
                 }
             });

@@ -117,7 +117,8 @@ impl ClientCache {
         }
         // Damage beside the host's record must not keep revoked clients connected.
         self.is_host_removed = token.was_removed_from_cluster().or_else(|error| {
-            let header = store.header(store.member_id()?.ok_or(error)?)?;
+            let Some(member) = store.member_id()? else { return Err(error) };
+            let header = store.header(member)?;
             header.map(|header| header.kind == RecordKind::Gone).ok_or(error)
         })?;
         self.seen = Some((store.instance_id(), version, changes.upto));

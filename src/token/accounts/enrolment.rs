@@ -185,8 +185,8 @@ impl Token {
         match written {
             // `Pending` counts as success: the invitation code is already used up, and the client record will be
             // replicated to the other hosts later.
-            Ok(()) | Err(Error::Pending) => Ok(certificate),
-            Err(error) => Err(error),
+            Err(error) if error != Error::Pending => Err(error),
+            _ => Ok(certificate),
         }
     }
 

@@ -15,7 +15,7 @@ use crate::audit_log::logins::build_login_failed_entry;
 use crate::records::user::{FailureTag, ReadUsers, User};
 use crate::records::user_keys::UserKeys;
 use crate::transaction::WriteDurability;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_crypto::hash::Hmac;
 use strongroom_model::Id;
@@ -207,7 +207,7 @@ impl Token {
             counter.add(tag);
             counter.save_local_failures(change)?;
             change.append_audit_entry(
-                build_login_failed_entry(target.audit_principal(), Error::PinIncorrect)
+                build_login_failed_entry(target.audit_principal(), Code::PinIncorrect)
                     .detail("counted", false),
             )
         });

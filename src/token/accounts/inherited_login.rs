@@ -77,7 +77,7 @@ impl InheritedLogin {
             Some(self.logouts),
             AuthenticationMethod::ResumableLogin,
         ) {
-            Err(Error::UserNotLoggedIn) => Ok(None),
+            Err(error) if error == Error::UserNotLoggedIn => Ok(None),
             Err(error) => Err(error),
             Ok(login) => {
                 if let Some(password) = &self.replaced_password {

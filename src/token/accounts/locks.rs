@@ -22,7 +22,7 @@ use crate::records::user_keys::UserKeys;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::second_factor::Credential;
@@ -107,7 +107,7 @@ impl Token {
             id = Some(user.header.id);
             change.audit(officer, build_audit_entry(Event::Locked, officer, &user).marked())
         });
-        if matches!(locked, Ok(()) | Err(Error::Pending)) {
+        if matches!(Code::of_result(&locked), None | Some(Code::Pending)) {
             self.prune_resumable_logins(id);
             // The user is locked even if this cache refresh fails; the next poll of the token file refreshes the cache.
             let _ = self.refresh_cache(&store);

@@ -12,7 +12,7 @@ use crate::records::user_keys::UserKeys;
 use crate::transaction::{WriteDurability, is_transient_write_error};
 use crate::{Access, Login, Token};
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::second_factor::Credential;
@@ -218,7 +218,7 @@ impl Token {
         let user = store.user(login.user)?.ok_or(Error::PinIncorrect)?;
         let password = self.strip_user_name(pin, &login.name);
         match self.verify_password(&store, &user, password, None) {
-            Err(Error::PinIncorrect) => {
+            Err(error) if error == Error::PinIncorrect => {
                 let user = store.user(login.user)?;
                 let locked = user.is_some_and(|user| user.failures >= self.config.max_failures);
                 Err(if locked { Error::PinLocked } else { Error::PinIncorrect })
@@ -425,7 +425,7 @@ impl Token {
                 PasswordVerdict::Correct(_) => {
                     event.map(|event| PendingAuditEntry::of(event).with_actor(Some(person.clone())))
                 }
-                PasswordVerdict::Wrong => Some(build_login_failed_entry(person.clone(), Error::PinIncorrect)),
+                PasswordVerdict::Wrong => Some(build_login_failed_entry(person.clone(), Code::PinIncorrect)),
                 PasswordVerdict::Repeated | PasswordVerdict::Former | PasswordVerdict::Changed => None,
             };
             audit_entry.map_or(Ok(()), |audit_entry| change.append_audit_entry(audit_entry))?;
@@ -459,7 +459,11 @@ impl Token {
             match without_disk_full_logging(|| self.write(store, WriteDurability::OnDisk, &mut f)) {
                 // SQLite may report a full disk or an exceeded quota as any of these errors, so retry with the reserved
                 // space.
-                Err(Error::DeviceMemory | Error::DeviceError | Error::TokenWriteProtected) => {}
+                Err(error)
+                    if matches!(
+                        error.code(),
+                        Code::DeviceMemory | Code::DeviceError | Code::TokenWriteProtected
+                    ) => {}
                 other => return other,
             }
         }
@@ -468,7 +472,7 @@ impl Token {
             Ok(_) => {
                 log::warn!("the disk is full: a login attempt was counted, but not recorded in the audit log")
             }
-            Err(Error::DeviceMemory) => {
+            Err(error) if *error == Error::DeviceMemory => {
                 log::error!(
                     "the disk is full, and nobody can log in, because failed logins cannot be counted"
                 );
@@ -494,7 +498,7 @@ impl Token {
         error: Error,
     ) -> Result<PasswordVerdict> {
         let user = &counter.user;
-        let can_count_later = is_transient_write_error(error) && error != Error::DeviceMemory;
+        let can_count_later = is_transient_write_error(&error) && error != Error::DeviceMemory;
         let is_below_limit = counter.count() as usize + unwritten.len() < self.config.max_failures as usize;
         match UserKeys::unwrap(&attempt.kek, &user.wrapped_keys)
             .and_then(|keys| keys.check_public_key(&user.public))

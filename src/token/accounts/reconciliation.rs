@@ -363,7 +363,7 @@ pub(crate) fn renew_keys_on_password_change(
                 Ok(()) => true,
                 // The password change must succeed even if too few officers are available to hold the Shamir shares
                 // that escrow the new keys.
-                Err(Error::ActionProhibited) if !end_logins => false,
+                Err(error) if error == Error::ActionProhibited && !end_logins => false,
                 Err(error) => return Err(error),
             }
         }
@@ -445,7 +445,7 @@ pub(crate) fn reencrypt_objects(
     let mut counts = ReencryptionCounts::default();
     for id in change.objects_granted_to(old.user)? {
         match reencrypt_object(change, old, new, id, &mut counts) {
-            Err(Error::DeviceError) if skip_unreadable => {}
+            Err(error) if error == Error::DeviceError && skip_unreadable => {}
             other => other?,
         }
     }

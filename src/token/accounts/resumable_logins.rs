@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use strongroom_base::directory::{HeldDirectory, HeldPath};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::{Hash, Secret, derive};
 use strongroom_model::Id;
 use strongroom_store::sync_time::boot_id;
@@ -173,9 +173,9 @@ impl Token {
         };
         let mut login = Login::new(store.token_id(), user.clone(), keys).with_logout_count(logouts);
         login.authenticated_at = seconds_since_boot().wrapping_sub(age.as_secs());
-        let login = self.register_login(store, Arc::new(login)).map_err(|error| match error {
-            Error::PinIncorrect => Error::UserNotLoggedIn,
-            other => other,
+        let login = self.register_login(store, Arc::new(login)).map_err(|error| match error.code() {
+            Code::PinIncorrect => error.recode(Code::UserNotLoggedIn),
+            _ => error,
         })?;
         self.record_login(store, &user, proof, false)?;
         self.run_post_login_tasks(&login)?;

@@ -13,7 +13,7 @@ use crate::records::token::ReadTokenRecord;
 use crate::records::user::{ReadUsers, User};
 use crate::{Access, Login, Token};
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::approval::Fingerprint;
 use strongroom_model::second_factor::{Credential, FACTOR_LENGTH};
 use strongroom_store::{ReadRecords, Store, WriteTransaction};
@@ -80,7 +80,7 @@ impl Token {
             None => "missing",
         };
         let subject = format!("{} {} second factor {problem}", user.header.id, user.header.strictness());
-        let entry = build_login_failed_entry(user.audit_principal(), Error::PinIncorrect);
+        let entry = build_login_failed_entry(user.audit_principal(), Code::PinIncorrect);
         self.record_rejection(
             store,
             subject,

@@ -84,7 +84,7 @@ impl Token {
             self.restore_login(&store, user, keys.clone(), age, Some(logouts), AuthenticationMethod::Ticket)
         };
         match restore() {
-            Err(Error::UserNotLoggedIn) => {
+            Err(error) if error == Error::UserNotLoggedIn => {
                 self.wait_for_write_tokens(user_write_token).and_then(|()| restore())
             }
             login => login,

@@ -20,7 +20,7 @@ use crate::resets::reset_key::prepare_officer_deletion;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token, UserInfo};
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::approval::acts;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::second_factor::Credential;
@@ -110,9 +110,9 @@ impl Token {
         let kek = kdf_params.derive_kek(&credential.encode(), &store.pepper())?;
         let policy = store.reset_policy()?;
         let renewed = self.write(&store, WriteDurability::AsConfigured, |change| {
-            check_login_valid(change, login).map_err(|error| match error {
-                Error::UserNotLoggedIn => Error::PinIncorrect,
-                other => other,
+            check_login_valid(change, login).map_err(|error| match error.code() {
+                Code::UserNotLoggedIn => error.recode(Code::PinIncorrect),
+                _ => error,
             })?;
             let user =
                 change.user(login.user)?.filter(|user| user.credential_version == login.credential_version);

@@ -12,7 +12,7 @@ use crate::records::user::User;
 use crate::transaction::{WriteDurability, is_transient_write_error};
 use std::collections::HashMap;
 use std::time::SystemTime;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::Id;
 use strongroom_store::{Store, with_short_busy_timeout};
 
@@ -92,8 +92,8 @@ impl RecentAuditEvents {
     }
 }
 
-pub(crate) fn build_login_failed_entry(user: AuditPrincipal, error: Error) -> PendingAuditEntry {
-    PendingAuditEntry::of(Event::LoginFailed).user(user).detail("answer", error)
+pub(crate) fn build_login_failed_entry(user: AuditPrincipal, answer: Code) -> PendingAuditEntry {
+    PendingAuditEntry::of(Event::LoginFailed).user(user).detail("answer", answer.name())
 }
 
 /// Returns whether one of the last entries in the audit log is recent, identical to `audit_entry`, and from the same
@@ -125,7 +125,7 @@ impl Token {
             return Ok(false);
         }
         match self.write(store, WriteDurability::OnDisk, |change| change.append_audit_entry(audit_entry)) {
-            Err(error) if is_transient_write_error(error) => Ok(false),
+            Err(error) if is_transient_write_error(&error) => Ok(false),
             entered => entered.map(|_| true),
         }
     }
@@ -218,7 +218,7 @@ impl Token {
         self.record_rejection(
             store,
             subject,
-            build_login_failed_entry(user.audit_principal(), error).detail("counted", false),
+            build_login_failed_entry(user.audit_principal(), error.code()).detail("counted", false),
         )?;
         Err(error)
     }
@@ -226,7 +226,7 @@ impl Token {
     /// Audits an attempt with an unknown user name, and fails with `error`.
     pub(crate) fn reject_unknown_user<T>(&self, store: &Store, name: &str, error: Error) -> Result<T> {
         let typed = AuditPrincipal { name: name.to_owned(), ..AuditPrincipal::default() };
-        self.record_rejection(store, "unknown name".into(), build_login_failed_entry(typed, error))?;
+        self.record_rejection(store, "unknown name".into(), build_login_failed_entry(typed, error.code()))?;
         Err(error)
     }
 

@@ -330,7 +330,7 @@ fn restore_selection(
 /// not treat this as a failure.
 pub(super) fn is_awaiting_quorum(written: Result<()>) -> Result<bool> {
     match written {
-        Err(Error::Pending) => Ok(true),
+        Err(error) if error == Error::Pending => Ok(true),
         other => other.map(|()| false),
     }
 }

@@ -18,7 +18,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::{Object, Template};
@@ -411,14 +411,14 @@ impl Token {
         let resolved = self.resolve_handle(access, handle);
         let joined =
             resolved.and_then(|(found, key)| Ok((found, self.join_with_original(access, handle, key)?)));
-        let (found, key) = joined.map_err(|error| match error {
+        let (found, key) = joined.map_err(|error| match error.code() {
             // If the login has ended, report that instead of `KeyHandleInvalid`, which would suggest that the key does
             // not exist.
-            Error::ObjectHandleInvalid => {
-                let ended = access.login.filter(|login| login.has_ended());
-                ended.map_or(Error::KeyHandleInvalid, |login| login.build_login_ended_error())
-            }
-            other => other,
+            Code::ObjectHandleInvalid => match access.login.filter(|login| login.has_ended()) {
+                Some(login) => login.build_login_ended_error(),
+                None => error.recode(Code::KeyHandleInvalid),
+            },
+            _ => error,
         })?;
         if self.is_application && found.is_some() && counts_nonces(&key) {
             let own = self.index.write().unshare_key(handle, &key);

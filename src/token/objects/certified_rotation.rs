@@ -140,7 +140,7 @@ impl Token {
     pub fn finish_rotation(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
         for _ in 0..MAX_WRITE_ATTEMPTS {
             match self.try_finish_rotation(access, key) {
-                Err(Error::FunctionFailed) => {}
+                Err(error) if error == Error::FunctionFailed => {}
                 result => return result,
             }
         }

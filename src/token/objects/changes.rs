@@ -17,7 +17,7 @@ use crate::transaction::WriteDurability;
 use crate::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::Id;
 use strongroom_model::key_change::{KeyChange, check_expected_attributes};
 use strongroom_model::mechanism::Key;
@@ -337,7 +337,7 @@ impl Token {
                 None => *applies_to_all.insert(self.should_apply_change_to_all_versions(access, &found)?),
             };
             match self.write_changes(access, found, object, audit_entries, &request, applies_to_all) {
-                Err(Error::FunctionFailed) => {}
+                Err(error) if error == Error::FunctionFailed => {}
                 result => return result,
             }
         }
@@ -451,7 +451,7 @@ impl Token {
             Ok(())
         });
         // A pending change is in effect on this host, so the cached keys are outdated then too.
-        if !matches!(written, Ok(()) | Err(Error::Pending)) {
+        if !matches!(Code::of_result(&written), None | Some(Code::Pending)) {
             return written;
         }
         let mut index = self.lock_handles_for_change();

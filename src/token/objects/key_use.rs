@@ -9,7 +9,7 @@ use cryptoki_sys::*;
 use rustix::time::{ClockId, clock_gettime};
 use std::ops::Deref;
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::config::is_drop_in;
 use strongroom_model::mechanism::approval::{ApprovalFailure, FipsService};
 use strongroom_model::mechanism::{Key, Mechanism, Params};
@@ -170,22 +170,22 @@ fn check_validity_dates(key: &Key, usage: u64) -> Result<()> {
 /// Attaches a human-readable reason to an error returned by [`attacks::check_key_permits_use`].
 fn add_error_reason(error: Error, key: &Key, key_use: &KeyUse<'_>) -> Error {
     let (id, name) = (key.id(), key_use.mechanism.name);
-    match error {
-        Error::KeyFunctionNotPermitted if version::is_retired(key.object()) => {
+    match error.code() {
+        Code::KeyFunctionNotPermitted if version::is_retired(key.object()) => {
             error.because(format_args!("a newer version has replaced key {id}"))
         }
-        Error::KeyFunctionNotPermitted if is_drop_in() => error.because(format_args!(
+        Code::KeyFunctionNotPermitted if is_drop_in() => error.because(format_args!(
             "attribute {} of key {id} is false; unlike in SoftHSM2, a key does not get the usages for data, for unwrapping \
              and for derivation together by default, unless the switches wrap_and_decrypt and loosening are on",
             attribute_label(key_use.usage)
         )),
-        Error::KeyFunctionNotPermitted => {
+        Code::KeyFunctionNotPermitted => {
             error.because(format_args!("attribute {} of key {id} is false", attribute_label(key_use.usage)))
         }
-        Error::MechanismInvalid => {
+        Code::MechanismInvalid => {
             error.because(format_args!("CKA_ALLOWED_MECHANISMS of key {id} does not include {name}"))
         }
-        other => other,
+        _ => error,
     }
 }
 

@@ -55,8 +55,8 @@ impl Token {
             };
             let attribute = match &result {
                 Ok(Some(bytes)) => PrefetchedAttribute::Value(bytes),
-                Err(Error::AttributeTypeInvalid) => continue,
-                Err(Error::AttributeSensitive) => PrefetchedAttribute::Sensitive,
+                Err(error) if *error == Error::AttributeTypeInvalid => continue,
+                Err(error) if *error == Error::AttributeSensitive => PrefetchedAttribute::Sensitive,
                 Ok(None) | Err(_) => PrefetchedAttribute::Withheld,
             };
             attribute.write(kind, &mut encoded);

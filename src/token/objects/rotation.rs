@@ -232,7 +232,7 @@ impl Token {
     ) -> Result<RotatedKey> {
         for _ in 0..MAX_WRITE_ATTEMPTS {
             match self.try_create_key_version(access, key, activation) {
-                Err(Error::FunctionFailed) => {}
+                Err(error) if error == Error::FunctionFailed => {}
                 result => return result,
             }
         }

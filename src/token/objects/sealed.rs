@@ -67,14 +67,21 @@ fn encode_plaintext(object: &Object) -> Result<Secret> {
 
 /// Reads the result of [`encode_plaintext`]. Fails with `ObjectHandleInvalid`.
 fn decode_plaintext(plain: &[u8], is_session_copy: bool) -> Result<Object> {
-    let invalid = Error::ObjectHandleInvalid;
-    let unbound = || invalid.because("a host of release 0.4.0 made this session copy: copy the key again");
+    let unbound = || {
+        Error::ObjectHandleInvalid
+            .because("a host of release 0.4.0 made this session copy: copy the key again")
+    };
     let (original, rest) = match is_session_copy {
-        true => Original::decode(plain).map(|(original, rest)| (Some(original), rest)).ok_or(invalid)?,
+        true => Original::decode(plain)
+            .map(|(original, rest)| (Some(original), rest))
+            .ok_or(Error::ObjectHandleInvalid)?,
         false => (None, plain.strip_prefix(&NO_ORIGINAL).ok_or_else(unbound)?),
     };
-    let (id, attributes) = rest.split_first_chunk().ok_or(invalid)?;
-    let mut object = Object::decode(attributes).ok().filter(|object| !object.is_token()).ok_or(invalid)?;
+    let (id, attributes) = rest.split_first_chunk().ok_or(Error::ObjectHandleInvalid)?;
+    let mut object = Object::decode(attributes)
+        .ok()
+        .filter(|object| !object.is_token())
+        .ok_or(Error::ObjectHandleInvalid)?;
     object.set_unique_id(*id);
     match original {
         Some(original) => Ok(object.into_session_copy_of(original)),

@@ -196,10 +196,10 @@ impl Token {
     /// Returns false if the token is known to be outside any cluster. Does not open a token that was never replicated.
     fn may_be_member(&self) -> bool {
         (self.config.cluster.is_some() || sync_time::has_sync_time_file(self.path()))
-            && !matches!(
-                without_error_logging(|| self.member_id()),
-                Ok(None) | Err(Error::TokenNotRecognized)
-            )
+            && match without_error_logging(|| self.member_id()) {
+                Ok(member) => member.is_some(),
+                Err(error) => error != Error::TokenNotRecognized,
+            }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::records::user::{ReadUsers, User};
+use strongroom_base::error::{Code, Error};
 use strongroom_crypto::argon2id::probe::{computed, hold_until_shared};
 use strongroom_store::{BodyKey, RecordKind};
 
@@ -57,7 +58,7 @@ fn concurrent_correct_passwords_cause_no_lockout() {
 fn concurrent_wrong_passwords_cannot_exceed_the_failure_limit() {
     let fixture = TokenFixture::new();
     let results = run_concurrent_logins(&fixture, make_wrong_password);
-    let count = |error| results.iter().filter(|result| **result == Some(error)).count();
+    let count = |error| results.iter().flatten().filter(|found| **found == error).count();
     assert_eq!((count(Error::PinIncorrect), count(Error::PinLocked)), (5, 7));
 }
 
@@ -99,8 +100,8 @@ fn kdf_failure_does_not_count_as_failed_login() {
         })
         .unwrap();
     assert!(!matches!(
-        token.log_in(Role::User, Some("bob"), b"pw-bob").err(),
-        None | Some(Error::PinIncorrect | Error::PinLocked)
+        Code::of_result(&token.log_in(Role::User, Some("bob"), b"pw-bob")),
+        None | Some(Code::PinIncorrect | Code::PinLocked)
     ));
     assert_eq!(bob().failures, 0);
 }
@@ -130,7 +131,7 @@ fn wrong_password_of_each_thread_is_counted() {
         let all: Vec<_> = (0..12).map(|number| scope.spawn(move || attempt(number))).collect();
         all.into_iter().map(|one| one.join().unwrap()).collect()
     });
-    let count = |error| results.iter().filter(|result| **result == Some(error)).count();
+    let count = |error| results.iter().flatten().filter(|found| **found == error).count();
     assert_eq!((count(Error::PinIncorrect), count(Error::PinLocked)), (5, 7));
 }
 

@@ -285,7 +285,7 @@ fn data_keys_are_rewrapped_for_users_with_different_keys() {
             clones.original.resolve_handle(read_write_access(&alice), handle).unwrap().0.unwrap().header.id;
         let keeps = policy == ResetPolicy::Keeps;
         let taken = if keeps { Ok(ImportOutcome::Imported) } else { Err(Error::ActionProhibited) };
-        assert_eq!((clones.copy_object_as_officer(id), opens("by an officer")), (taken, [keeps; 2]));
+        assert_eq!((clones.copy_object_as_officer(id), opens("by an officer")), (taken.clone(), [keeps; 2]));
         // Copying alice's account, whose keys have changed, succeeds only if her objects on the destination token
         // remain decryptable.
         assert_eq!(clones.copy_user("alice"), taken, "{policy:?}");

@@ -2,6 +2,7 @@
 //! changes.
 
 use super::*;
+use strongroom_base::error::{Code, Error};
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::attribute::*;
 use strongroom_model::object::template::CallerRole;
@@ -264,7 +265,7 @@ fn concurrent_rotations_leave_one_active_version() {
         });
         assert!(results.iter().any(Result::is_ok), "round {round}: {results:?}");
         for result in &results {
-            assert!(matches!(result, Ok(_) | Err(Error::ActionProhibited)), "{result:?}");
+            assert!(matches!(Code::of_result(&result), None | Some(Code::ActionProhibited)), "{result:?}");
         }
         assert_eq!(
             token.find(read_write_access(&alice), &label_template("pair")).unwrap().len(),

@@ -143,7 +143,10 @@ fn changed_copies_and_copies_of_copies_end_with_the_original() {
     let (stored, _) = token.copy(access, second, flags(&[(CKA_TOKEN, true)])).unwrap();
     let (stored, sealed) = (insert_object(token, access, stored).unwrap(), copied.seal(second));
     token.destroy(access, copied.original).unwrap();
-    assert_eq!([copied.copy, second].map(|copy| copied.use_key(copy)), [Err(Error::KeyHandleInvalid); 2]);
+    assert_eq!(
+        [copied.copy, second].map(|copy| copied.use_key(copy)),
+        [const { Err(Error::KeyHandleInvalid) }; 2]
+    );
     assert_eq!(token.copy(access, second, Vec::new()).err(), Some(Error::ObjectHandleInvalid));
     assert_eq!(copied.restore(second, &sealed), Err(Error::ObjectHandleInvalid));
     let value = token.attributes(access, stored, &[CKA_VALUE]).unwrap().remove(0).unwrap();

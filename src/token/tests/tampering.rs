@@ -229,7 +229,7 @@ fn client_cannot_enumerate_users_outside_its_allowlist() {
     };
     let unknown = errors("nobody", Id([7; 16]));
     assert!(unknown.iter().all(Option::is_some));
-    assert_eq!((errors("bob", bob), errors("so", bob)), (unknown, unknown));
+    assert_eq!((errors("bob", bob), errors("so", bob)), (unknown.clone(), unknown));
     for name in ["alice", "bob", "so"] {
         assert_eq!(token.user(name).unwrap().unwrap().failures, 0, "{name}");
     }

@@ -5,7 +5,7 @@ use crate::key::method::{OaepHashes, WrapMethod, build_not_allowed_error};
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde_json::json;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
 use strongroom_model::object::{Template, Value, text};
@@ -50,14 +50,14 @@ pub(crate) struct WrappedKeyImport<'a> {
 }
 
 fn build_unwrap_error(error: Error) -> Failure {
-    match error {
-        Error::WrappedKeyInvalid | Error::WrappedKeyLenRange => {
+    match error.code() {
+        Code::WrappedKeyInvalid | Code::WrappedKeyLenRange => {
             Failure::new("Unwrapping failed, or the result is not a key of the specified type; nothing was imported.")
                 .because("the key was wrapped with another key or hash, the file was modified or truncated, or the wrapped \
                  private key is not PKCS#8")
                 .hint("check the unwrapping key, --key-type-class, and for RSA --hash and --mgf; `openssl pkcs8 -topk8 -nocrypt -outform DER` writes PKCS#8.")
         }
-        other => other.into(),
+        _ => error.into(),
     }
 }
 
@@ -79,11 +79,9 @@ impl WrappedKeyImport<'_> {
             template,
             absent,
         );
-        key.map_err(|error| match error {
-            Error::KeyFunctionNotPermitted | Error::KeyClosed => {
-                build_not_allowed_error(error, self.name, "", "unwrap")
-            }
-            other => build_unwrap_error(other),
+        key.map_err(|error| match error.code() {
+            Code::KeyFunctionNotPermitted => build_not_allowed_error(error, self.name, "", "unwrap"),
+            _ => build_unwrap_error(error),
         })
     }
 

@@ -9,7 +9,7 @@ use std::io;
 use std::net::Shutdown;
 use std::time::{Duration, Instant};
 use strongroom_base::codec::{DecodeError, DecodeResult, Fields};
-use strongroom_base::error::{Error, without_error_logging};
+use strongroom_base::error::{Cause, Error, without_error_logging};
 use strongroom_protocol::admin::calls::CallRequest;
 use strongroom_protocol::admin::envelope::{MAX_CHUNK_LENGTH, OUTCOME_CALL, Outcome, Sink, Ticket};
 use strongroom_protocol::admin::report::Failure;
@@ -113,7 +113,9 @@ impl FailoverSession {
                 },
                 LinkReply::Executed(Ok(Part::Report(report))) => Ok(report),
                 LinkReply::Executed(Err(error)) => Err(error.into()),
-                LinkReply::KeyClosed(reason) => Err(Error::KeyClosed.because(reason).into()),
+                LinkReply::KeyClosed(reason) => {
+                    Err(Error::KeyFunctionNotPermitted.caused_by(Cause::KeyClosed, reason).into())
+                }
                 LinkReply::Declined => return Ok(None),
                 LinkReply::NotUnderstood(DecodeError::Unknown(name)) => Err(Interruption::Unsupported(name)),
                 LinkReply::NotUnderstood(_) => Err(self.abandon("the host's response cannot be decoded")),

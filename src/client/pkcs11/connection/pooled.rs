@@ -106,7 +106,9 @@ impl PooledConnection {
                 .incoming
                 .read_message(&mut self.stream, MAX_RESPONSE_LENGTH)?
                 .ok_or(io::ErrorKind::UnexpectedEof)?;
-            if let Some(message) = response.ok().filter(|_| self.has_notices).and_then(HostMessage::decode) {
+            if let Some(message) =
+                response.as_deref().ok().filter(|_| self.has_notices).and_then(HostMessage::decode)
+            {
                 let availability = message.notice.availability;
                 self.notice = Some(message.notice);
                 match (message.declines, self.has_abandoned_response) {
@@ -126,7 +128,7 @@ impl PooledConnection {
                 }
                 continue;
             }
-            match response.ok().and_then(|response| response.strip_prefix(&CHANGE_NOTICE)) {
+            match response.as_deref().ok().and_then(|response| response.strip_prefix(&CHANGE_NOTICE)) {
                 Some(token) if token.len() <= MAX_WRITE_TOKEN_LENGTH => write_token = token.to_vec(),
                 _ if self.has_abandoned_response => self.has_abandoned_response = false,
                 _ => {

@@ -128,7 +128,7 @@ impl ClientSlotState {
 
 /// Returns whether a call's result suggests that cached attributes are out of date. A program that is refused a key may
 /// read its attributes to learn why.
-fn suggests_stale_cache(result: Result<CK_RV>) -> bool {
+fn suggests_stale_cache(result: &Result<CK_RV>) -> bool {
     !matches!(
         result,
         Ok(CKR_OK | CKR_BUFFER_TOO_SMALL | CKR_ATTRIBUTE_SENSITIVE | CKR_ATTRIBUTE_TYPE_INVALID)
@@ -147,7 +147,7 @@ impl Slot {
             | C_GetTokenInfo => self.execute_and_fill_cache(call, deliver),
             _ => self.execute(call, deliver),
         };
-        if call.function.may_invalidate_keys() || suggests_stale_cache(result) {
+        if call.function.may_invalidate_keys() || suggests_stale_cache(&result) {
             locked(&self.state).prefetched.invalidate();
         }
         result

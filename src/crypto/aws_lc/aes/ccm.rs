@@ -7,7 +7,7 @@ use crate::types::check_ccm;
 use crate::{Direction, Secret};
 use aws_lc_sys as aws;
 use std::ptr::{null, null_mut};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 
 /// Creates a CCM context, and sets its key, nonce, additional data, tag length and data length. `tag` is the expected
 /// tag when decrypting, and NULL when encrypting.
@@ -21,7 +21,7 @@ fn start(
     length: usize,
 ) -> Result<CipherContext> {
     check_ccm(nonce, tag_length, length)?;
-    let (context, failed) = (CipherContext::new()?, Error::FunctionFailed);
+    let (context, failed) = (CipherContext::new()?, Code::FunctionFailed);
     let encrypt = i32::from(direction == Direction::Encrypt);
     let aad_length = i32::try_from(aad.len()).map_err(|_| Error::MechanismParamInvalid)?;
     // SAFETY: the cipher descriptions are static. Each length is that of its slice and fits a C int (checked above).
@@ -68,9 +68,9 @@ pub fn seal(
     unsafe {
         let (raw, data, length) = (context.get(), plain.as_ptr(), plain.len() as i32);
         let code = aws::EVP_CipherUpdate(raw, body.as_mut_ptr(), &mut written, data, length);
-        check(code, Error::FunctionFailed)?;
+        check(code, Code::FunctionFailed)?;
         let (tag, length) = (tag.as_mut_ptr().cast(), tag_length as i32);
-        check(aws::EVP_CIPHER_CTX_ctrl(raw, aws::EVP_CTRL_AEAD_GET_TAG, length, tag), Error::FunctionFailed)
+        check(aws::EVP_CIPHER_CTX_ctrl(raw, aws::EVP_CTRL_AEAD_GET_TAG, length, tag), Code::FunctionFailed)
     }
 }
 
@@ -87,6 +87,6 @@ pub fn open(key: &[u8], nonce: &[u8], aad: &[u8], tag_length: usize, input: &[u8
         let (data, length) = (body.as_ptr(), body.len() as i32);
         aws::EVP_CipherUpdate(context.get(), out.as_mut_ptr(), &mut written, data, length)
     };
-    check(code, Error::EncryptedDataInvalid)?;
+    check(code, Code::EncryptedDataInvalid)?;
     Ok(out)
 }

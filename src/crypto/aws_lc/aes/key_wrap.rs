@@ -6,7 +6,7 @@ use crate::roles::Probe;
 use crate::{Direction, Secret};
 use aws_lc_sys as aws;
 use std::ptr::null;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 
 /// A prepared wrapping key. Any number of threads can use it at once.
 pub struct WrappingKey {
@@ -40,7 +40,7 @@ impl WrappingKey {
                 i32::from(aws::AES_wrap_key(key, null(), out.as_mut_ptr(), data, length) == capacity as i32)
             }
         };
-        check(code, Error::FunctionFailed)?;
+        check(code, Code::FunctionFailed)?;
         out.truncate(written);
         Ok(out)
     }
@@ -63,7 +63,7 @@ impl WrappingKey {
                 i32::from(aws::AES_unwrap_key(key, null(), out.as_mut_ptr(), data, length) == written as i32)
             }
         };
-        check(code, Error::EncryptedDataInvalid)?;
+        check(code, Code::EncryptedDataInvalid)?;
         out.truncate(written);
         Ok(out)
     }

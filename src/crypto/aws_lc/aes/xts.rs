@@ -8,7 +8,7 @@ use crate::types::check_xts;
 use crate::{Direction, portable};
 use aws_lc_sys as aws;
 use std::ptr::null_mut;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Result};
 
 /// Encrypts or decrypts one data unit. `key` is two different AES keys of 16 or 32 bytes (otherwise `KeySizeRange`),
 /// and `unit` is the little-endian data unit number. `input` has 16 to 2^24 bytes (otherwise `DataLenRange`), and `out`
@@ -31,7 +31,7 @@ pub fn run_unit(
     unsafe {
         let (cipher, key, iv) = (aws::EVP_aes_256_xts(), key.as_ptr(), unit.as_ptr());
         let code = aws::EVP_CipherInit_ex(context.get(), cipher, null_mut(), key, iv, encrypt);
-        check(code, Error::FunctionFailed)?;
+        check(code, Code::FunctionFailed)?;
     }
     context.update(input, out)
 }

@@ -261,7 +261,7 @@ fn wrapped_key_encoding_round_trips() {
             let followed =
                 |more: &[u8]| parse_key_material(class, key_type, &Secret::from([&bytes[..], more].concat()));
             assert!(followed(&[0; 7]).is_ok(), "SoftHSM2's");
-            assert_eq!([followed(&[0; 8]), followed(&[1])].map(Result::err), [refused, refused]);
+            assert_eq!([followed(&[0; 8]), followed(&[1])].map(Result::err), [refused.clone(), refused]);
         }
     }
     assert_eq!(encode_for_test(&RSA_TEST_KEY_PAIR.0).err(), Some(Error::KeyNotWrappable));

@@ -2,13 +2,14 @@
 
 use super::*;
 use crate::records::marks::Mark;
+use strongroom_base::error::{Code, Error};
 
 fn assert_backup_is_rejected(fixture: &BackupFixture, bytes: &[u8], what: &str) -> Error {
     let file = fixture.directory.path().join("damaged");
     std::fs::write(&file, bytes).unwrap();
     let read = fixture.read(&file).err();
     let Some(error) = read else { panic!("{what}: it was read") };
-    assert!(matches!(error, Error::EncryptedDataInvalid | Error::ArgumentsBad), "{what}: {error}");
+    assert!(matches!(error.code(), Code::EncryptedDataInvalid | Code::ArgumentsBad), "{what}: {error}");
     let intact = BackupFile::open(&file).is_ok_and(BackupFile::is_intact);
     assert!(!intact, "{what}: it looks intact");
     error

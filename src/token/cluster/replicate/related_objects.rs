@@ -17,7 +17,7 @@ use crate::{Access, Token};
 use cryptoki_sys::*;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::object::family::{KeyFamily, KeyVersion};
 use strongroom_model::object::{Object, Value, certificate, version};
 use strongroom_model::{Id, x509};
@@ -129,7 +129,9 @@ impl Token {
             }
             Ok(copy) if copy.result == ImportOutcome::Unchanged => RelatedObjectOutcome::Unchanged,
             Ok(_) => RelatedObjectOutcome::NewerAtClone,
-            Err(Error::ActionProhibited | Error::ObjectHandleInvalid) => RelatedObjectOutcome::Refused,
+            Err(error) if matches!(error.code(), Code::ActionProhibited | Code::ObjectHandleInvalid) => {
+                RelatedObjectOutcome::Refused
+            }
             Err(error) => return Err(error),
         };
         let mut report = vec![RelatedObject::new(source_object, outcome)];

@@ -6,7 +6,7 @@ use cryptoki_sys::CKA_SIGN;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
 use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_base::time::unix_seconds;
@@ -167,11 +167,14 @@ impl Drop for RunningUse {
 
 /// Builds the error for a key that the caller cannot use at this host.
 pub(super) fn build_closed_error(key: &Key) -> Error {
-    Error::KeyClosed.because(format_args!(
-        "{} for this program: ask its approvers to open it, with `strongroom key open {}`",
-        ReleasedPhrase::ClosedKey.words(),
-        key.id()
-    ))
+    Error::KeyFunctionNotPermitted.caused_by(
+        Cause::KeyClosed,
+        format_args!(
+            "{} for this program: ask its approvers to open it, with `strongroom key open {}`",
+            ReleasedPhrase::ClosedKey.words(),
+            key.id()
+        ),
+    )
 }
 
 impl Opening {
