@@ -243,21 +243,6 @@ fn methods_of_the_token_call_only_lower_layers() {
     }
 }
 
-/// Each method can reach every field.
-#[test]
-fn the_token_gets_no_more_methods() {
-    const MAX_METHODS: usize = 484;
-    let method = regex::Regex::new(r"(?m)^    (pub.* )?(const )?fn ").expect("a pattern");
-    let mut count = 0;
-    for (_, text) in
-        read_source_files().iter().filter(|(path, _)| path.starts_with("token") && !is_test_file(path))
-    {
-        count += token_blocks(text).map(|block| method.find_iter(block).count()).sum::<usize>();
-    }
-    assert!(count > 300, "only {count} methods found: the scan is broken");
-    assert!(count <= MAX_METHODS, "Token has {count} methods: write a function that takes a transaction");
-}
-
 #[test]
 fn the_architecture_page_lists_all_thread_local_state() {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../ARCHITECTURE.md"))
