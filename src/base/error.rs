@@ -387,6 +387,10 @@ codes! {
 /// What a caller can act on, beyond the code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
+    /// Another process or host has changed a record since it was read. Another attempt may succeed.
+    Conflict,
+    /// Another process has held a lock on the token's file for too long.
+    Busy,
     /// The key is not open at this host, but may be at another.
     KeyClosed,
 }

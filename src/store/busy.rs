@@ -13,7 +13,7 @@ use std::cell::Cell;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Cause, Error};
 
 /// How long a write waits for SQLite's write lock on the token file by default.
 const DEFAULT_BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,9 +103,12 @@ fn map_begin_error(connection: &Connection, error: rusqlite::Error) -> Error {
         }
         None => "its pid is unknown; it may be running in another container".to_owned(),
     };
-    Error::FunctionFailed.because(format_args!(
-        "another process has held the write lock on the token file for {seconds} s: {lock_holder}"
-    ))
+    Error::FunctionFailed.caused_by(
+        Cause::Busy,
+        format_args!(
+            "another process has held the write lock on the token file for {seconds} s: {lock_holder}"
+        ),
+    )
 }
 
 /// Returns the PID of the process that holds the write lock of a database in WAL mode.

@@ -18,7 +18,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Code, Error, Result};
+use strongroom_base::error::{Cause, Code, Error, Result};
 use strongroom_base::lock::{Rank, RwLock};
 pub(crate) use strongroom_base::path::file_error as io_error;
 
@@ -90,7 +90,7 @@ pub(crate) fn sql_error(error: rusqlite::Error) -> Error {
             Error::TokenWriteProtected
         }
         Some(ErrorCode::OutOfMemory) => Error::HostMemory,
-        Some(ErrorCode::DatabaseBusy) => Error::FunctionFailed,
+        Some(ErrorCode::DatabaseBusy) => Error::FunctionFailed.with_cause(Cause::Busy),
         // This error means that there is no disk space for the WAL index.
         _ if error.sqlite_error().is_some_and(|e| e.extended_code == SQLITE_IOERR_SHMSIZE) => {
             Error::DeviceMemory

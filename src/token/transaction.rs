@@ -1,5 +1,6 @@
 //! Write transactions on the token file: their audit entries, and the durability that they wait for.
 
+use crate::MAX_WRITE_ATTEMPTS;
 use crate::audit::syslog;
 use crate::audit_log::WriteAuditLog;
 use crate::cluster::capacity::is_urgent_record;
@@ -8,7 +9,7 @@ use crate::replica::majority::{PendingWrite, QuorumReachability, quorum_reachabi
 use crate::replica::write_fence::check_not_fenced;
 use crate::{Token, write_tokens};
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Code, Error, Result, without_error_logging};
+use strongroom_base::error::{Cause, Code, Error, Result, without_error_logging};
 use strongroom_model::config::{ClusterConfig, Durability};
 use strongroom_store::{
     CommitMode, RecordHeader, RecordKind, ReplicationOutcome, Store, WriteTransaction, sync_lock,
@@ -53,7 +54,7 @@ impl Token {
     /// A change that waits for a quorum can also fail in these ways:
     /// * `TokenWriteProtected`: the majority is unreachable, and nothing was changed.
     /// * `Pending`: the change is committed locally, but the majority did not confirm it in time.
-    /// * `FunctionFailed`: another member changed the same record first.
+    /// * [`Cause::Conflict`]: another member changed the same record first.
     pub(crate) fn write<T>(
         &self,
         store: &Store,
@@ -219,6 +220,18 @@ impl Token {
     }
 }
 
+/// Runs `attempt`, which reads records and then writes, again if another process or host has changed them in between.
+/// Any other failure is final. In particular, a write that has timed out behind a stuck writer is not repeated.
+pub(crate) fn retry_on_conflict<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    for _ in 1..MAX_WRITE_ATTEMPTS {
+        match attempt() {
+            Err(error) if error.is(Cause::Conflict) => {}
+            result => return result,
+        }
+    }
+    attempt()
+}
+
 /// Waits for the outcome of the `pending` records. Records are sent in order, so the deadline moves by `timeout` whenever
 /// the majority has meanwhile stored many that were ahead.
 fn await_backlog(
@@ -253,7 +266,8 @@ fn check_replicated(outcome: ReplicationOutcome) -> Result<()> {
     match outcome {
         ReplicationOutcome::Replicated => Ok(()),
         ReplicationOutcome::Overruled => {
-            Err(Error::FunctionFailed.because("another host made a conflicting change first"))
+            Err(Error::FunctionFailed
+                .caused_by(Cause::Conflict, "another host made a conflicting change first"))
         }
         ReplicationOutcome::Pending => Err(Error::Pending
             .because("the change is stored on this host, but the cluster's majority has not confirmed it")),
@@ -276,4 +290,26 @@ pub(crate) fn ignore_disk_full(written: Result<()>) -> Result<()> {
 /// read-only.
 pub(crate) fn is_transient_write_error(error: &Error) -> bool {
     matches!(error.code(), Code::FunctionFailed | Code::DeviceMemory | Code::TokenWriteProtected)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_conflicts_are_retried() {
+        let count_attempts = |error: Error| {
+            let mut attempts = 0;
+            let result = retry_on_conflict::<()>(|| {
+                attempts += 1;
+                Err(error.clone())
+            });
+            assert_eq!(result.unwrap_err().reasons().len(), error.reasons().len());
+            attempts
+        };
+        let overruled = check_replicated(ReplicationOutcome::Overruled).unwrap_err();
+        assert_eq!(count_attempts(overruled), MAX_WRITE_ATTEMPTS);
+        assert_eq!(count_attempts(Error::FunctionFailed.caused_by(Cause::Busy, "a stuck writer")), 1);
+        assert_eq!(count_attempts(Error::FunctionFailed), 1);
+    }
 }

@@ -18,11 +18,11 @@ use crate::objects::{closed, restrictions};
 use crate::policy::Operation;
 use crate::records::login::check_login_valid;
 use crate::records::user::{ReadUsers, User, reset_request_index_term};
-use crate::transaction::WriteDurability;
-use crate::{Access, MAX_WRITE_ATTEMPTS, Token};
+use crate::transaction::{WriteDurability, retry_on_conflict};
+use crate::{Access, Token};
 use serde::Serialize;
 use std::path::Path;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_base::format::hex;
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
@@ -196,11 +196,9 @@ impl Token {
                 self.merge_backup(access, from, unknown, progress)
             }
             // Retry, because another process may change the token while the backup is being compared with it.
-            RestoreScope::Whole => (0..MAX_WRITE_ATTEMPTS)
-                .find_map(|_| self.restore_over_existing(access, from, options, progress).transpose())
-                .unwrap_or_else(|| {
-                    Err(Error::FunctionFailed.because("the token was modified during the restore: try again"))
-                }),
+            RestoreScope::Whole => {
+                retry_on_conflict(|| self.restore_over_existing(access, from, options, progress))
+            }
             _ if cluster == ClusterRestoreMode::New => Err(Error::ArgumentsBad.because(
                 "a new cluster can only be created from a whole backup, or on a host without a token",
             )),
@@ -236,15 +234,15 @@ impl Token {
         )
     }
 
-    /// Restores a full backup over the existing token. Returns `None`, with nothing restored, if the token changed
-    /// concurrently.
+    /// Restores a full backup over the existing token. Fails with [`Cause::Conflict`], and restores nothing, if the token
+    /// changed concurrently.
     fn restore_over_existing(
         &self,
         access: Access<'_>,
         BackupInput { path, secrets }: BackupInput<'_>,
         RestoreOptions { force, cluster, with_clients, .. }: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
-    ) -> Result<Option<RestoreOutcome>> {
+    ) -> Result<RestoreOutcome> {
         let officer = Self::require_officer(access, Operation::Backup)?;
         let store = self.store()?;
         // Write the pending login counts now, so that this process adds no audit entry after its log has been compared
@@ -300,7 +298,8 @@ impl Token {
             check_cluster_mode(cluster, member, member)?;
             let tip = change.audit_tip();
             if !comparison.is_still_valid(change)? {
-                return Ok(None);
+                let reason = "the token was modified during the restore: try again";
+                return Err(Error::FunctionFailed.caused_by(Cause::Conflict, reason));
             }
             if let Some(records) = records.filter(|_| member)
                 && let Some(reason) = records.reason_to_require_force(change)?
@@ -337,9 +336,9 @@ impl Token {
                 audit_entry
             })?;
             warn_of_lost_marks(change, &contents);
-            Ok(Some(restored))
+            Ok(restored)
         })?;
-        if with_log && restored.is_some() && self.migrate_entries(Migration::AdoptedLog).is_err() {
+        if with_log && self.migrate_entries(Migration::AdoptedLog).is_err() {
             log::warn!(
                 "the backup's locks and withdrawals of trust may not outlive the next restore: repeat them"
             );

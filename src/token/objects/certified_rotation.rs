@@ -20,8 +20,8 @@ use crate::objects::versions::certificate_search_template;
 use crate::policy::{Operation, attacks};
 use crate::records::object::{DecryptedObject, source_of};
 use crate::records::user::ReadUsers;
-use crate::transaction::WriteDurability;
-use crate::{Access, MAX_WRITE_ATTEMPTS, Token};
+use crate::transaction::{WriteDurability, retry_on_conflict};
+use crate::{Access, Token};
 use cryptoki_sys::*;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -138,13 +138,7 @@ impl Token {
     /// The old version can sign until the end of the next day. Fails with `ActionProhibited` if the caller does not own
     /// the key, or no version is pending.
     pub fn finish_rotation(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
-        for _ in 0..MAX_WRITE_ATTEMPTS {
-            match self.try_finish_rotation(access, key) {
-                Err(error) if error == Error::FunctionFailed => {}
-                result => return result,
-            }
-        }
-        Err(Error::FunctionFailed)
+        retry_on_conflict(|| self.try_finish_rotation(access, key))
     }
 
     fn try_finish_rotation(&self, access: Access<'_>, handle: Handle) -> Result<RotatedKey> {

@@ -7,14 +7,14 @@
 
 use super::rotation::{self, rewrite_object};
 use super::sharing::{self, SharingChange, find_recipient};
-use super::{destroy_objects, format_attribute_names, restrictions};
+use super::{format_attribute_names, restrictions};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::policy::{self, Operation, attacks};
 use crate::records::login::{check_login_valid, open_data_key};
-use crate::records::object::DecryptedObject;
-use crate::transaction::WriteDurability;
-use crate::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
+use crate::records::object::{DecryptedObject, build_conflict_error};
+use crate::transaction::{WriteDurability, retry_on_conflict};
+use crate::{Access, Login, Token};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Code, Error, Result};
@@ -165,11 +165,13 @@ pub(super) fn load_stored_object(
     login: &Login,
     found: &DecryptedObject,
 ) -> Result<Object> {
-    let (id, record) = (found.header.id, found.load_unchanged_record(change)?.ok_or(Error::FunctionFailed)?);
+    let (id, record) =
+        (found.header.id, found.load_unchanged_record(change)?.ok_or_else(build_conflict_error)?);
     if record.header.owner == Id::NONE {
         return Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?);
     }
-    let data_key = open_data_key(login, id, &change.load_key(id, login.user)?.ok_or(Error::FunctionFailed)?)?;
+    let data_key =
+        open_data_key(login, id, &change.load_key(id, login.user)?.ok_or_else(build_conflict_error)?)?;
     Object::decode(&change.decrypt_body(&record, BodyKey::Data(&data_key))?)
 }
 
@@ -294,7 +296,7 @@ impl Token {
             KeyChange::Unshare(names) => change_sharing(&names, SharingChange::Unshare),
             KeyChange::Transfer(name) => change_sharing(&[name], SharingChange::TransferTo),
             KeyChange::Destroy(objects) if objects.contains(&handle) => {
-                destroy_objects(self, access, &objects, Some((handle, expected)))
+                self.destroy_objects(access, &objects, Some((handle, expected)))
             }
             KeyChange::Destroy(_) => {
                 Err(Error::ArgumentsBad.because("the key is not among the objects to destroy"))
@@ -319,7 +321,7 @@ impl Token {
         let (suspended, changes) = rotation::split_suspension(changes)?;
         let request = ChangeRequest { sharing_changes, suspended, changes };
         let mut applies_to_all = None;
-        for _ in 0..MAX_WRITE_ATTEMPTS {
+        retry_on_conflict(|| {
             let (found, key) = self.resolve_handle(access, handle)?;
             check_expected_attributes(key.object(), expected)?;
             let (object, audit_entries) =
@@ -336,12 +338,8 @@ impl Token {
                 None if !request.affects_all_versions() => false,
                 None => *applies_to_all.insert(self.should_apply_change_to_all_versions(access, &found)?),
             };
-            match self.write_changes(access, found, object, audit_entries, &request, applies_to_all) {
-                Err(error) if error == Error::FunctionFailed => {}
-                result => return result,
-            }
-        }
-        Err(Error::FunctionFailed)
+            self.write_changes(access, found, object, audit_entries, &request, applies_to_all)
+        })
     }
 
     /// Checks permissions, and returns the modified object with the audit entries for the change.

@@ -32,8 +32,8 @@ use crate::records::login::check_login_valid;
 use crate::records::marks::Mark;
 use crate::records::object::{DecryptedObject, owner_of};
 use crate::records::user_keys;
-use crate::transaction::WriteDurability;
-use crate::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
+use crate::transaction::{WriteDurability, retry_on_conflict};
+use crate::{Access, Login, Token};
 use cryptoki_sys::*;
 use result_size::ResultSize;
 use std::sync::Arc;
@@ -66,37 +66,6 @@ fn build_indestructible_error(key: &Key) -> Error {
         "CKA_DESTROYABLE of the key is false, which cannot be undone; an officer can still run `strongroom \
          emergency destroy-key {key_id}` (on a host)"
     ))
-}
-
-/// Destroys objects atomically. `expected` names one of them, and the attributes that it must have.
-fn destroy_objects(
-    token: &Token,
-    access: Access<'_>,
-    handles: &[Handle],
-    expected: Option<(Handle, &Template)>,
-) -> Result<()> {
-    for _ in 0..MAX_WRITE_ATTEMPTS {
-        let mut records = Vec::new();
-        for handle in handles {
-            let (found, key) = token.resolve_handle(access, *handle)?;
-            if let Some((_, attributes)) = expected.filter(|(named, _)| named == handle) {
-                check_expected_attributes(key.object(), attributes)?;
-            }
-            if !key.object().flag(CKA_DESTROYABLE) {
-                return Err(build_indestructible_error(&key));
-            }
-            policy::check_object_permission(access, Operation::Destroy, &key, found.as_ref())?;
-            records.extend(found);
-        }
-        let destroyed = if records.is_empty() { Ok(()) } else { token.destroy_records(access, &records) };
-        if destroyed != Err(Error::FunctionFailed) {
-            destroyed?;
-            let mut index = token.lock_handles_for_change();
-            handles.iter().for_each(|handle| index.remove(*handle));
-            return Ok(());
-        }
-    }
-    Err(Error::FunctionFailed)
 }
 
 impl Token {
@@ -283,10 +252,37 @@ impl Token {
 
     /// Destroys several objects atomically.
     pub fn destroy_all(&self, access: Access<'_>, handles: &[Handle]) -> Result<()> {
-        destroy_objects(self, access, handles, None)
+        self.destroy_objects(access, handles, None)
     }
 
-    /// Destroys these objects' records. Fails with `FunctionFailed` if another process changed one first, since
+    /// Destroys objects atomically. `expected` names one of them, and the attributes that it must have.
+    fn destroy_objects(
+        &self,
+        access: Access<'_>,
+        handles: &[Handle],
+        expected: Option<(Handle, &Template)>,
+    ) -> Result<()> {
+        retry_on_conflict(|| {
+            let mut records = Vec::new();
+            for handle in handles {
+                let (found, key) = self.resolve_handle(access, *handle)?;
+                if let Some((_, attributes)) = expected.filter(|(named, _)| named == handle) {
+                    check_expected_attributes(key.object(), attributes)?;
+                }
+                if !key.object().flag(CKA_DESTROYABLE) {
+                    return Err(build_indestructible_error(&key));
+                }
+                policy::check_object_permission(access, Operation::Destroy, &key, found.as_ref())?;
+                records.extend(found);
+            }
+            if records.is_empty() { Ok(()) } else { self.destroy_records(access, &records) }
+        })?;
+        let mut index = self.lock_handles_for_change();
+        handles.iter().for_each(|handle| index.remove(*handle));
+        Ok(())
+    }
+
+    /// Destroys these objects' records. Fails with a conflict if another process changed one first, since
     /// it may now have another owner or be protected.
     pub(crate) fn destroy_records(&self, access: Access<'_>, seen: &[DecryptedObject]) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;

@@ -19,8 +19,8 @@ use crate::objects::{closed, restrictions};
 use crate::policy::{self, Operation, attacks};
 use crate::records::object::DecryptedObject;
 use crate::records::user::ReadUsers;
-use crate::transaction::WriteDurability;
-use crate::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
+use crate::transaction::{WriteDurability, retry_on_conflict};
+use crate::{Access, Login, Token};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -230,13 +230,7 @@ impl Token {
         key: Handle,
         activation: Activation,
     ) -> Result<RotatedKey> {
-        for _ in 0..MAX_WRITE_ATTEMPTS {
-            match self.try_create_key_version(access, key, activation) {
-                Err(error) if error == Error::FunctionFailed => {}
-                result => return result,
-            }
-        }
-        Err(Error::FunctionFailed)
+        retry_on_conflict(|| self.try_create_key_version(access, key, activation))
     }
 
     fn try_create_key_version(
@@ -475,7 +469,7 @@ pub(crate) fn retire_object(
     rewrite_object(change, login, old, &object, &[])
 }
 
-/// Writes the next revision of a record that was read earlier. Fails with `FunctionFailed` if another process changed
+/// Writes the next revision of a record that was read earlier. Fails with a conflict if another process changed
 /// it first.
 pub(crate) fn rewrite_object(
     change: &mut WriteTransaction<'_>,
@@ -508,7 +502,7 @@ impl ObjectRotation {
         Ok(ObjectRotation { old, id, new })
     }
 
-    /// Writes the old and the new version. Fails with `FunctionFailed` if another process changed the old one first.
+    /// Writes the old and the new version. Fails with a conflict if another process changed the old one first.
     fn store(
         &self,
         change: &mut WriteTransaction<'_>,

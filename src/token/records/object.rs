@@ -1,7 +1,7 @@
 //! Stored objects in decrypted form, and lookups of their owner and key versions.
 
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Cause, Error, Result, without_error_logging};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
@@ -23,19 +23,23 @@ pub(crate) struct DecryptedObject {
 }
 
 impl DecryptedObject {
-    /// Loads the record that this object was read from, unless it is gone. Fails with `FunctionFailed` if it has changed.
+    /// Loads the record that this object was read from, unless it is gone. Fails with [`Cause::Conflict`] if it has changed.
     /// The version alone does not show that: another host's record may have replaced it, which can have the same version,
     /// and even hold another key.
     pub(crate) fn load_unchanged_record(&self, records: &impl ReadRecords) -> Result<Option<Record>> {
         let revision =
             |header: &RecordHeader| (header.version, header.author, header.owner, header.strictness());
         match records.load(RecordKind::Object, self.header.id)? {
-            Some(record) if revision(&record.header) != revision(&self.header) => {
-                Err(Error::FunctionFailed.because("the object was modified concurrently by another process"))
-            }
+            Some(record) if revision(&record.header) != revision(&self.header) => Err(build_conflict_error()),
             record => Ok(record),
         }
     }
+}
+
+/// The error for an object that has changed or vanished since it was read.
+pub(crate) fn build_conflict_error() -> Error {
+    Error::FunctionFailed
+        .caused_by(Cause::Conflict, "the object was modified concurrently by another process")
 }
 
 /// Returns the owner of a private object, or the creator of a public object. For a public object, `open` is called to
