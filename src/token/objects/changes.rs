@@ -270,7 +270,7 @@ impl Token {
         change: KeyChange,
     ) -> Result<()> {
         let change_sharing = |names: &[String], to_change| {
-            let changes = sharing::resolve_sharing_changes(self, access, handle, names, to_change)?;
+            let changes = self.resolve_sharing_changes(access, handle, names, to_change)?;
             self.change_object(access, handle, expected, &changes, Template::new())
         };
         match change {
