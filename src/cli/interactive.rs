@@ -189,7 +189,8 @@ fn execute_command(arguments: &Arguments, context: &mut Context, base: &Options)
     if context.options.config != base.config || context.options.softhsm2_token != base.softhsm2_token {
         return Err(Failure::usage("The configuration can only be selected when interactive mode starts."));
     }
-    let result = context.begin_interactive_command().and_then(|()| arguments.execute(context));
+    let execute = || context.begin_interactive_command().and_then(|()| arguments.execute(context));
+    let result = crate::with_one_busy_timeout(execute);
     context.end_interactive_command();
     result
 }

@@ -92,6 +92,8 @@ use std::mem::ManuallyDrop;
 use std::process::ExitCode;
 use std::sync::{Arc, LazyLock, OnceLock};
 use strongroom_protocol::admin::confirmation;
+#[cfg(unix)]
+use strongroom_store::with_one_busy_timeout;
 
 /// Build-time data that the `strongroom` executable passes to this crate: its Git commit and its embedded PKCS#11
 /// library.
@@ -204,6 +206,12 @@ impl Arguments {
         outcome
             .map(|output| cluster::admin::outdated::warn_after_command(&self.line.command, context, output))
     }
+}
+
+/// Only Unix has local tokens.
+#[cfg(not(unix))]
+fn with_one_busy_timeout<T>(command: impl FnOnce() -> T) -> T {
+    command()
 }
 
 macro_rules! commands {
@@ -348,8 +356,11 @@ pub fn run(build: BuildInfo) -> ExitCode {
                 strongroom_store::keep_wal_until_close();
             }
             let mut context = Context::new(arguments.options.clone());
-            let outcome = arguments.execute(&mut context);
-            context.close();
+            let outcome = with_one_busy_timeout(|| {
+                let outcome = arguments.execute(&mut context);
+                context.close();
+                outcome
+            });
             let would_damage_input = outcome.is_err() && protected_files::prints_into_input(&context);
             output::print_command_result(&outcome, context.options.json && !would_damage_input)
         }

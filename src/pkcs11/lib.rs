@@ -36,7 +36,7 @@ use strongroom_crypto::guarded::heap;
 use strongroom_model::config;
 use strongroom_protocol::function::{Class, Function};
 use strongroom_session::{Library, tracer};
-use strongroom_store::with_one_descriptor_check;
+use strongroom_store::{with_one_busy_timeout, with_one_descriptor_check};
 
 pub use attributes::limit_attribute_buffer;
 pub use general::{C_Finalize, C_Initialize, MANUFACTURER};
@@ -109,7 +109,7 @@ const fn rarely_reads_file(function: Function) -> bool {
 
 #[inline(always)]
 fn run_body(rarely_reads_file: bool, body: impl FnOnce() -> Result<()>) -> Result<()> {
-    if rarely_reads_file { body() } else { with_one_descriptor_check(body) }
+    if rarely_reads_file { body() } else { with_one_descriptor_check(|| with_one_busy_timeout(body)) }
 }
 
 /// Expands to `Some(hSession)` if that is a function's first argument, and to `None` otherwise. The arguments are

@@ -28,6 +28,7 @@ use strongroom_protocol::receive_buffer::ReceiveBuffer;
 use strongroom_session::Library;
 use strongroom_session::admin::LocalSession;
 use strongroom_session::application::ApplicationHost;
+use strongroom_store::with_one_busy_timeout;
 
 /// The maximum total number of list items in one request.
 const MAX_REQUEST_ITEMS: usize = 100_000;
@@ -63,7 +64,7 @@ pub(crate) fn serve(
     let application = caller.application(host).map_err(to_io_error)?;
     application.initialize().map_err(to_io_error)?;
     stream.write_all(&[ADMIN_PROTOCOL_BYTE])?;
-    application.run(|| {
+    let serve_requests = || {
         let library = Library::current().map_err(to_io_error)?;
         gate.set_library(library);
         let mut connection = ServedConnection {
@@ -117,7 +118,9 @@ pub(crate) fn serve(
             }
         }
         Ok(())
-    })
+    };
+    // A connection carries one command, whose login and changes are separate requests.
+    application.run(|| with_one_busy_timeout(serve_requests))
 }
 
 /// Sends a chunk, after the responses to earlier requests.

@@ -4,14 +4,19 @@
 //! container) blocks all others for as long as it is stopped. A write therefore times out after ten seconds, with an
 //! error that names the blocking process. It waits longer for a writer that is making progress, as when a user with
 //! 100,000 objects is deleted in one transaction.
+//!
+//! One call or command may write several times, and may queue behind other threads. Its ten seconds count from its first
+//! wait for the same writer.
 
 use super::connection::sql_error;
 use super::new_file::touch;
 use super::reader::{WAL_SUFFIX, sidecar_path};
 use rusqlite::{Connection, ErrorCode};
 use std::cell::Cell;
+use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Cause, Error};
 
@@ -21,21 +26,48 @@ const DEFAULT_BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 const SHORT_BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a write waits for a writer that is making progress.
 const MAX_WAIT_FOR_ACTIVE_WRITER: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// A transaction shows its progress after this many records, which take about a tenth of a second.
 const RECORDS_PER_PROGRESS_SIGN: usize = 1024;
+
+/// Whether this thread's writes share one timeout.
+#[derive(Clone, Copy)]
+enum SharedTimeout {
+    Off,
+    Unused,
+    /// A write has given up, after it had waited from this time on.
+    RunsSince(Instant),
+}
 
 thread_local! {
     // These thread-locals must have no destructors, because a thread may exit after this library is unloaded.
     static BUSY_TIMEOUT: Cell<Duration> = const { Cell::new(DEFAULT_BUSY_TIMEOUT) };
     static WAIT_STARTED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
+    static WRITE_DEADLINE: Cell<Option<Instant>> = const { Cell::new(None) };
+    static SHARED_TIMEOUT: Cell<SharedTimeout> = const { Cell::new(SharedTimeout::Off) };
 }
 
 /// Returns whether this thread's wait for a lock has timed out. `attempts` is the number of polls so far; 0 starts a
 /// new wait. Measures elapsed time, because polls take longer on a loaded machine.
 pub(crate) fn has_lock_wait_timed_out(attempts: i32) -> bool {
-    let since = WAIT_STARTED_AT.get().filter(|_| attempts > 0).unwrap_or_else(Instant::now);
+    let now = Instant::now();
+    let since = WAIT_STARTED_AT.get().filter(|_| attempts > 0).unwrap_or(now);
     WAIT_STARTED_AT.set(Some(since));
-    since.elapsed() >= BUSY_TIMEOUT.get()
+    now - since >= BUSY_TIMEOUT.get() || WRITE_DEADLINE.get().is_some_and(|deadline| now >= deadline)
+}
+
+/// Runs one call or command, whose writes together wait ten seconds for a writer that is stuck.
+pub fn with_one_busy_timeout<T>(call: impl FnOnce() -> T) -> T {
+    struct RestoreSharing<'a>(&'a Cell<SharedTimeout>, SharedTimeout);
+    impl Drop for RestoreSharing<'_> {
+        fn drop(&mut self) {
+            self.0.set(self.1);
+        }
+    }
+    SHARED_TIMEOUT.with(|shared| {
+        let _before = RestoreSharing(shared, shared.replace(SharedTimeout::Unused));
+        call()
+    })
 }
 
 /// Runs a write that can be postponed, with a busy timeout of one second instead of ten.
@@ -59,45 +91,106 @@ pub(super) fn show_progress(connection: &Connection, records_done: usize) {
     }
 }
 
-/// Returns whether the token file or its WAL was modified in the second half of the wait that has just timed out.
-fn has_active_writer(connection: &Connection) -> bool {
-    let age = |suffix| {
-        sidecar_path(Path::new(connection.path()?), suffix).metadata().ok()?.modified().ok()?.elapsed().ok()
-    };
-    ["", WAL_SUFFIX].into_iter().filter_map(age).any(|age| age < BUSY_TIMEOUT.get() / 2)
+/// One write's wait for the write lock, first behind this process's other threads and then behind other processes.
+pub(super) struct WriteWait<'a> {
+    path: &'a Path,
+    /// Whether a write of this process has timed out, and none has begun since.
+    is_blocked: &'a AtomicBool,
+    queued_at: Instant,
+    /// From when the ten seconds count.
+    since: Instant,
+    has_warned: bool,
 }
 
-/// Runs `begin`, and repeats it while the holder of the write lock is making progress.
-pub(super) fn wait_for_write_lock(
-    connection: &Connection,
-    begin: impl Fn() -> rusqlite::Result<()>,
-) -> Result<(), Error> {
-    let mut waited = Duration::ZERO;
-    loop {
-        let Err(error) = begin() else { return Ok(()) };
-        waited += BUSY_TIMEOUT.get();
-        let may_wait = BUSY_TIMEOUT.get() > SHORT_BUSY_TIMEOUT && waited < MAX_WAIT_FOR_ACTIVE_WRITER;
-        if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy)
-            || !may_wait
-            || !has_active_writer(connection)
-        {
-            return Err(map_begin_error(connection, error));
+impl<'a> WriteWait<'a> {
+    pub(super) fn begin(path: &'a Path, is_blocked: &'a AtomicBool) -> WriteWait<'a> {
+        let queued_at = Instant::now();
+        let since = take_earlier_wait(path).unwrap_or(queued_at);
+        WriteWait { path, is_blocked, queued_at, since, has_warned: false }
+    }
+
+    /// A thread that waits for a stuck writer holds the write connection meanwhile, and may have more time left than this
+    /// one. So while writes are blocked, this polls for the connection. It returns `None` if they are not.
+    pub(super) fn poll_while_blocked<T>(
+        &mut self,
+        try_lock: impl Fn() -> Option<T>,
+    ) -> Result<Option<T>, Error> {
+        while self.is_blocked.load(Ordering::Relaxed) {
+            if let Some(guard) = try_lock() {
+                return Ok(Some(guard));
+            }
+            if Instant::now() >= self.deadline() {
+                self.extend()?;
+            }
+            std::thread::sleep(POLL_INTERVAL);
         }
-        if waited == BUSY_TIMEOUT.get() {
-            let path = connection.path().unwrap_or_default();
-            log::warn!("{path}: a write has waited {} s for other processes' writes", waited.as_secs());
+        Ok(None)
+    }
+
+    /// Runs `begin`, and repeats it while the holder of the write lock is making progress.
+    pub(super) fn take_write_lock(mut self, begin: impl Fn() -> rusqlite::Result<()>) -> Result<(), Error> {
+        loop {
+            WRITE_DEADLINE.set(Some(self.deadline()));
+            let begun = begin();
+            WRITE_DEADLINE.set(None);
+            match begun {
+                Ok(()) => break,
+                Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => self.extend()?,
+                Err(error) => return Err(sql_error(error)),
+            }
         }
+        self.is_blocked.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn deadline(&self) -> Instant {
+        (self.since + DEFAULT_BUSY_TIMEOUT).min(self.since.max(self.queued_at) + BUSY_TIMEOUT.get())
+    }
+
+    /// Moves a deadline that has passed, if the other writer is making progress. Otherwise fails.
+    fn extend(&mut self) -> Result<(), Error> {
+        let may_wait =
+            BUSY_TIMEOUT.get() > SHORT_BUSY_TIMEOUT && self.queued_at.elapsed() < MAX_WAIT_FOR_ACTIVE_WRITER;
+        if !may_wait || !has_progress_within(self.path, DEFAULT_BUSY_TIMEOUT / 2) {
+            self.is_blocked.store(true, Ordering::Relaxed);
+            if !matches!(SHARED_TIMEOUT.get(), SharedTimeout::Off) {
+                SHARED_TIMEOUT.set(SharedTimeout::RunsSince(self.since));
+            }
+            return Err(build_timeout_error(self.path));
+        }
+        if !std::mem::replace(&mut self.has_warned, true) {
+            let (path, seconds) = (self.path.display(), DEFAULT_BUSY_TIMEOUT.as_secs());
+            log::warn!("{path}: a write has waited {seconds} s for other processes' writes");
+        }
+        self.since = Instant::now();
+        Ok(())
     }
 }
 
-/// Converts an error from SQLite's `BEGIN` into a PKCS#11 error. `SQLITE_BUSY` becomes `FunctionFailed`, with a message
-/// that names the process holding the write lock.
-fn map_begin_error(connection: &Connection, error: rusqlite::Error) -> Error {
-    if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy) {
-        return sql_error(error);
-    }
+/// Returns whether a writer has made progress within this time.
+///
+/// A transaction modifies the WAL, and a checkpoint the token file. Only the checkpoint of a large WAL can hold the write
+/// lock for long. A small one says nothing about the lock's holder, because every process attempts it when it closes.
+fn has_progress_within(path: &Path, time: Duration) -> bool {
+    const LARGE_WAL_BYTES: u64 = 8 << 20;
+    let is_recent =
+        |file: &Metadata| file.modified().is_ok_and(|at| at.elapsed().is_ok_and(|age| age < time));
+    sidecar_path(path, WAL_SUFFIX).metadata().is_ok_and(|wal| {
+        is_recent(&wal) || wal.len() > LARGE_WAL_BYTES && path.metadata().is_ok_and(|file| is_recent(&file))
+    })
+}
+
+/// Returns when an earlier write of this call or command began to wait in vain, unless somebody has written since.
+fn take_earlier_wait(path: &Path) -> Option<Instant> {
+    let SharedTimeout::RunsSince(since) = SHARED_TIMEOUT.get() else { return None };
+    SHARED_TIMEOUT.set(SharedTimeout::Unused);
+    Some(since).filter(|since| !has_progress_within(path, since.elapsed()))
+}
+
+/// The error of a write that has timed out. It names the process that holds the write lock.
+fn build_timeout_error(path: &Path) -> Error {
     let seconds = BUSY_TIMEOUT.get().as_secs();
-    let lock_holder = match connection.path().and_then(write_lock_holder) {
+    let lock_holder = match write_lock_holder(path) {
         Some(process) => {
             format!("pid {process}; stop it, or resume it (kill -CONT {process}) if it is suspended")
         }
@@ -112,11 +205,10 @@ fn map_begin_error(connection: &Connection, error: rusqlite::Error) -> Error {
 }
 
 /// Returns the PID of the process that holds the write lock of a database in WAL mode.
-fn write_lock_holder(path: &str) -> Option<u32> {
+fn write_lock_holder(path: &Path) -> Option<u32> {
     /// Byte offset of SQLite's write lock in the WAL index.
     const WRITE_LOCK_OFFSET: &str = "120";
-    let index = format!("{path}-shm");
-    lock_holders(Path::new(&index), |kind, first| kind == "WRITE" && first == WRITE_LOCK_OFFSET)
+    lock_holders(&sidecar_path(path, "-shm"), |kind, first| kind == "WRITE" && first == WRITE_LOCK_OFFSET)
         .first()
         .copied()
 }

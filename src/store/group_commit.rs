@@ -4,10 +4,11 @@
 //! queued leaves the transaction open, and the next thread adds to it. The last one commits for all. Every thread
 //! returns only after that commit, so no write is visible or acknowledged before it is on disk.
 
+use super::busy::WriteWait;
 use super::checkpoints::CommitContents;
 use super::connection::{self, FORK_LOCK, sql_error};
 use super::lineage::LineageUpdate;
-use super::{CommitMode, Store, WriteTransaction, busy, change, vfs};
+use super::{CommitMode, Store, WriteTransaction, change, vfs};
 use rusqlite::Connection;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -87,10 +88,11 @@ impl WriteConnection {
     fn apply_write(
         &mut self,
         mode: CommitMode,
+        wait: WriteWait<'_>,
         f: impl FnOnce(&Connection) -> Result<change::WriteEffects>,
     ) -> Result<AppliedWrite> {
         let begin = if self.open_group.is_none() { "BEGIN IMMEDIATE" } else { "SAVEPOINT one" };
-        busy::wait_for_write_lock(&self.connection, || self.execute_sql(begin))?;
+        wait.take_write_lock(|| self.execute_sql(begin))?;
         let mut guard = RollbackGuard { writer: self, succeeded: false };
         let connection = &guard.writer.connection;
         let is_first = guard.writer.open_group.is_none();
@@ -216,15 +218,25 @@ impl Store {
         Ok(changed.effects)
     }
 
+    /// Takes the write connection. Only a durable write can share its holder's commit.
+    fn lock_writer(&self, mode: CommitMode) -> Result<(WriterGuard<'_>, WriteWait<'_>)> {
+        let mut wait = WriteWait::begin(self.connector.resolved_path(), &self.are_writes_blocked);
+        let slot = wait.poll_while_blocked(|| self.writer.try_lock())?.unwrap_or_else(|| {
+            let joining = u32::from(mode == CommitMode::Durable);
+            self.waiting_writers.fetch_add(joining, Ordering::SeqCst);
+            let slot = self.writer.lock();
+            self.waiting_writers.fetch_sub(joining, Ordering::SeqCst);
+            slot
+        });
+        Ok((WriterGuard { store: self, slot }, wait))
+    }
+
     fn write_grouped(
         &self,
         f: impl FnOnce(&Connection) -> Result<change::WriteEffects>,
     ) -> Result<AppliedWrite> {
-        self.waiting_writers.fetch_add(1, Ordering::SeqCst);
-        let slot = self.writer.lock();
-        self.waiting_writers.fetch_sub(1, Ordering::SeqCst);
-        let mut writer_guard = WriterGuard { store: self, slot };
-        let changed = writer_guard.writer()?.apply_write(CommitMode::Durable, f)?;
+        let (mut writer_guard, wait) = self.lock_writer(CommitMode::Durable)?;
+        let changed = writer_guard.writer()?.apply_write(CommitMode::Durable, wait, f)?;
         drop(writer_guard);
         changed.signal.wait().map(|()| changed)
     }
@@ -233,13 +245,13 @@ impl Store {
         &self,
         f: impl FnOnce(&Connection) -> Result<change::WriteEffects>,
     ) -> Result<AppliedWrite> {
-        let mut writer_guard = WriterGuard { store: self, slot: self.writer.lock() };
+        let (mut writer_guard, wait) = self.lock_writer(CommitMode::Ordered)?;
         // Commit other threads' pending writes before turning off syncing, because those writes must be synced to disk.
         writer_guard.commit();
         let writer = writer_guard.writer()?;
         connection::set_synchronous(&writer.connection, false)?;
         connection::set_checkpoint_threshold(&writer.connection, self.bulk_mode.load(Ordering::Relaxed))?;
-        let changed = writer.apply_write(CommitMode::Ordered, f);
+        let changed = writer.apply_write(CommitMode::Ordered, wait, f);
         writer_guard.commit();
         let connection = &writer_guard.writer()?.connection;
         if let Err(error) = connection::set_synchronous(connection, true) {

@@ -71,7 +71,7 @@ pub use acl::copy_acl;
 pub use audit_table::AuditLine;
 pub use auditor_records::AUDITOR_OWNER;
 pub use bulk_read::skip_if_tampered;
-pub use busy::{other_processes_using, with_short_busy_timeout};
+pub use busy::{other_processes_using, with_one_busy_timeout, with_short_busy_timeout};
 pub use change::{WriteEffects, WriteTransaction};
 use checkpoints::CheckpointState;
 pub use checkpoints::keep_wal_until_close;
@@ -174,6 +174,8 @@ pub struct Store {
     writer: Mutex<Option<WriteConnection>>,
     /// Number of threads waiting to write.
     waiting_writers: AtomicU32,
+    /// See [`busy::WriteWait`].
+    are_writes_blocked: AtomicBool,
     /// The serial number of the read connection ([`next_connection_serial`]).
     reader_serial: AtomicU32,
     /// An ID that distinguishes this `Store` from every other one that the process has opened.

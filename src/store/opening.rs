@@ -134,6 +134,7 @@ impl Store {
             reader: Mutex::new(Rank::Store, None),
             writer: Mutex::new(Rank::Store, None),
             waiting_writers: AtomicU32::new(0),
+            are_writes_blocked: AtomicBool::new(false),
             reader_serial: AtomicU32::new(0),
             instance_id: next_connection_serial(),
             confirmed_version: AtomicI64::new(NO_DATA_VERSION),

@@ -20,6 +20,7 @@ mod health;
 mod isolation;
 mod metrics;
 mod openings;
+mod other_writers;
 mod overlapping_rotations;
 mod prefetch;
 mod programs;

@@ -1,0 +1,54 @@
+//! Tests changes that meet another writer of the token's file.
+
+use cryptoki_sys::*;
+use pkcs11_tests::call;
+use pkcs11_tests::cli::{assert_contains, words};
+use pkcs11_tests::keys::{SUSPENDED, bytes, number, set};
+use pkcs11_tests::network::load_client_module;
+use pkcs11_tests::officer::{AdministeredToken, Machine};
+use std::time::Instant;
+
+#[track_caller]
+fn assert_takes_ten_seconds<T>(what: &str, change: impl FnOnce() -> T) -> T {
+    let start = Instant::now();
+    let result = change();
+    let seconds = start.elapsed().as_secs_f64();
+    assert!((9.9..18.0).contains(&seconds), "{what}: {seconds} s");
+    result
+}
+
+fn check_command_times_out(machine: &Machine, line: &str) {
+    let output = assert_takes_ten_seconds(line, || machine.run_expecting_failure(&words(line)));
+    assert_contains(&output, "CKR_FUNCTION_FAILED");
+}
+
+/// They run at the same time, so the service's threads also queue behind each other.
+#[test]
+fn commands_and_calls_wait_ten_seconds_in_all_for_a_stuck_writer() {
+    let token = AdministeredToken::start();
+    token.local.run(&words("key create k"));
+    token.local.run(&words("user create other"));
+    let (socket, local) = (token.socket_client(), &token.local);
+    let module = load_client_module(&socket.config);
+    let session = module.user();
+    let key = module.find(session, &[number(CKA_CLASS, CKO_PRIVATE_KEY), bytes(CKA_LABEL, b"k")]);
+    let key = key.expect("a search")[0];
+
+    let writer = rusqlite::Connection::open(local.path("token.db")).expect("the token's file");
+    writer.execute_batch("BEGIN IMMEDIATE").expect("the write lock");
+    std::thread::scope(|scope| {
+        for line in ["key suspend k", "key rotate k", "key create another", "user lock other"] {
+            scope.spawn(move || check_command_times_out(local, line));
+            scope.spawn(|| check_command_times_out(&socket, line));
+        }
+        let suspended =
+            assert_takes_ten_seconds("a suspension", || set(&module, session, key, SUSPENDED, &[1]));
+        assert_eq!(suspended, CKR_FUNCTION_FAILED);
+    });
+    // The next call has ten seconds of its own.
+    let destroyed = assert_takes_ten_seconds("a deletion", || module.destroy(session, key));
+    assert_eq!(destroyed, Err(CKR_FUNCTION_FAILED));
+    drop(writer);
+    assert_eq!(module.destroy(session, key), Ok(()));
+    assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
+}
