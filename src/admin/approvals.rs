@@ -3,12 +3,13 @@
 use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use std::time::Duration;
-use strongroom_base::error::{Code, Error, with_reasons};
+use strongroom_base::error::{Code, Error, printable};
 use strongroom_model::approval::{Approval, Approver, DEFAULT_LIFETIME};
 use strongroom_protocol::admin::requests::approvals::{
     AddApprover, ApproveRequest, BeginRequest, CancelRequest, FinishRequest, ListApprovers, ListRequests,
     RemoveApprover, ReplaceApprover, RequestList, RequestView, SetQuorum, ShowQuorum,
 };
+use strongroom_server::control::SERVICE_LOG_ONLY;
 use strongroom_token::KeyMargin;
 use strongroom_token::approvals::{ApprovalProgress, GivenApproval, PendingRequest, Registry};
 use strongroom_token::quorum::QuorumOutcome;
@@ -29,32 +30,28 @@ impl Host<'_> {
         }
     }
 
-    /// Runs a call whose refusal the caller may understand even without a login. `message` says what did not happen.
-    pub(crate) fn explain_refusal<T>(
-        &self,
-        message: &str,
-        call: impl FnOnce() -> Result<T, Error>,
-    ) -> Result<T, Failure> {
-        let (result, mut reasons) = with_reasons(call);
-        result.map_err(|error| match (error.code(), reasons.pop()) {
-            (Code::ActionProhibited | Code::ArgumentsBad, Some((_, reason))) => {
-                // The reason would otherwise appear twice.
-                self.take_reasons();
-                failure!("{message}: {reason}.")
-            }
-            _ => error.into(),
-        })
+    /// Converts an error whose reason the caller may understand even without a login. `message` says what did not happen.
+    pub(crate) fn explain_refusal(&self, message: &str, error: Error) -> Failure {
+        let (Code::ActionProhibited | Code::ArgumentsBad, Some(reason)) =
+            (error.code(), error.reasons().last())
+        else {
+            return error.into();
+        };
+        if self.connection.is_some() {
+            log::warn!(target: SERVICE_LOG_ONLY, "{reason}");
+        }
+        failure!("{message}: {}.", printable(reason.text()))
     }
 
     /// Converts the error of a change to the approvers or the quorum.
     fn map_registry_error(&self, error: Error, unchanged: &str) -> Failure {
-        match error.code() {
+        error.explain(|code| match code {
             Code::TokenWriteProtected if self.token.config().cluster.is_some() => {
                 failure!("{unchanged}: such a change always needs the cluster's majority.")
                     .hint("try again when `strongroom cluster status` shows this host in sync.")
             }
-            _ => self.map_change_error(error, unchanged),
-        }
+            _ => self.map_change_error(Error::new(code), unchanged),
+        })
     }
 
     fn warn_if_quorum_has_no_spare(&self) -> Result<(), Failure> {
@@ -224,10 +221,12 @@ impl Execute<ApproveRequest> for Host<'_> {
     fn execute(&mut self, request: ApproveRequest) -> Result<RequestView, Failure> {
         let ApproveRequest { id, approval: Approval { key, signature }, attachment } = request;
         let approval = GivenApproval { key, signature, attachment };
-        let approve = || self.token.approve_request(id, approval);
         let request = match self.find_approved_opening(id)? {
             Some(request) => request,
-            None => self.explain_refusal("The approval was refused", approve)?,
+            None => self
+                .token
+                .approve_request(id, approval)
+                .map_err(|error| self.explain_refusal("The approval was refused", error))?,
         };
         self.complete_opening(&request)?;
         Ok(self.view_request(&self.token.registry()?, &request))
@@ -236,7 +235,9 @@ impl Execute<ApproveRequest> for Host<'_> {
 
 impl Execute<CancelRequest> for Host<'_> {
     fn execute(&mut self, CancelRequest { id }: CancelRequest) -> Result<(), Failure> {
-        self.explain_refusal("Nothing was cancelled", || self.token.cancel_request(self.access(), id))
+        self.token
+            .cancel_request(self.access(), id)
+            .map_err(|error| self.explain_refusal("Nothing was cancelled", error))
     }
 }
 
@@ -250,8 +251,10 @@ impl Execute<BeginRequest> for Host<'_> {
 impl Execute<FinishRequest> for Host<'_> {
     fn execute(&mut self, FinishRequest { seconds }: FinishRequest) -> Result<Option<RequestView>, Failure> {
         let lifetime = seconds.map_or(DEFAULT_LIFETIME, Duration::from_secs);
-        let request =
-            self.explain_refusal("No request was made", || self.token.finish_requesting(lifetime))?;
+        let request = self
+            .token
+            .finish_requesting(lifetime)
+            .map_err(|error| self.explain_refusal("No request was made", error))?;
         let registry = self.token.registry()?;
         Ok(request.map(|request| self.view_request(&registry, &request)))
     }

@@ -42,11 +42,11 @@ impl Execute<PruneAuditLog> for Host<'_> {
             .map_err(|_| Error::ArgumentsBad.because("`before` is not a time in RFC 3339 format"))?;
         let export = ExportProof { first, tip: AuditTip { sequence, hash }, digest };
         let pruned = self.token.prune_audit_log(self.access(), &before, &export).map_err(|error| {
-            match error.code() {
+            error.explain(|code| match code {
                 // The token's reason says what to do.
                 Code::ActionProhibited => Failure::new("The audit log was not pruned."),
-                _ => error.into(),
-            }
+                _ => code.into(),
+            })
         })?;
         let sentence = format!(
             "{} entries were removed; the audit log begins with entry {}.",

@@ -59,7 +59,8 @@ fn build_staging_error(error: Error) -> Failure {
 
 /// Explains why the token did not write a backup. The token logs the underlying cause separately.
 pub fn build_backup_creation_error(error: Error) -> Failure {
-    let next = match error.code() {
+    error.explain(|code| {
+    let next = match code {
         Code::DeviceMemory => {
             "free some disk space, or choose another directory with --folder. The token's own disk needs space too, \
              for the audit entry."
@@ -73,6 +74,7 @@ pub fn build_backup_creation_error(error: Error) -> Failure {
         _ => "fix the error above; no file was left behind.",
     };
     Failure::new("No backup was created.").hint(next)
+})
 }
 
 impl Execute<ConfirmBackup> for Host<'_> {
@@ -84,7 +86,9 @@ impl Execute<ConfirmBackup> for Host<'_> {
 impl Execute<ListBackups> for Host<'_> {
     fn execute(&mut self, _: ListBackups) -> CommandResult {
         let directory = self.token.backup_directory();
-        if !directory.is_dir() && !self.token.backup_schedule().is_ok_and(|schedule| schedule.is_some()) {
+        if !directory.is_dir()
+            && !self.token.backup_schedule().inspect_err(Error::log).is_ok_and(|schedule| schedule.is_some())
+        {
             return Ok(describe_missing_directory(&directory));
         }
         if !directory.is_dir() && self.caller().is_some() {
@@ -103,7 +107,8 @@ impl Execute<ListBackups> for Host<'_> {
 impl Execute<ClassifyBackups> for Host<'_> {
     fn execute(&mut self, request: ClassifyBackups) -> Result<Vec<BackupOrigin>, Failure> {
         // A damaged token is when backups are needed.
-        Ok(self.token.classify_backups(&request.sources).unwrap_or_else(|_| {
+        Ok(self.token.classify_backups(&request.sources).unwrap_or_else(|error| {
+            error.log();
             self.notice(
                 "The token cannot be read, so it is unknown whether the intact backups are its own.".into(),
             );

@@ -44,7 +44,7 @@ impl Execute<InviteClient> for Host<'_> {
         checksum::embed_checksums(&mut invitation);
         let lifetime = period.map(|period| ClientLifetime { period, renews: request.renews });
         token.invite_client(self.access(), name, &request.users, lifetime, &invitation.code).map_err(
-            |error| match error.code() {
+            |error| error.explain(|code| match code {
                 Code::ActionProhibited if count_named(token, name) > 0 => failure!("A client named {name} already exists.")
                     .hint(hint!("to extend its access, run `strongroom serve renew {name} --for TIME`; with --renew, it then renews \
                          itself. For another machine, choose another name, or run `strongroom serve revoke {name}` first.", name)),
@@ -52,8 +52,8 @@ impl Execute<InviteClient> for Host<'_> {
                     usage!("The invitation for {name} could not be created.")
                         .hint("correct the name or --users.")
                 }
-                _ => error.into(),
-            },
+                _ => code.into(),
+            }),
         )?;
         if request.users.is_empty() {
             self.notice(format!(
@@ -73,14 +73,14 @@ impl Execute<InviteClient> for Host<'_> {
 }
 
 fn count_named(token: &strongroom_token::Token, name: &str) -> usize {
-    token.clients().iter().flatten().filter(|client| client.name == name).count()
+    token.clients().inspect_err(Error::log).iter().flatten().filter(|client| client.name == name).count()
 }
 
 impl Execute<RenewClient> for Host<'_> {
     fn execute(&mut self, request: RenewClient) -> CommandResult {
         let (token, name, period) = (self.token, &request.name, read_period(request.seconds)?);
         let client = token.renew_client(self.access(), name, period, request.renews).map_err(|error| {
-            match error.code() {
+            error.explain(|code| match code {
                 Code::ArgumentsBad => failure!("There is no enrolled client {name}.")
                     .hint("run `strongroom serve clients` to list the clients."),
                 Code::ActionProhibited if count_named(token, name) > 1 => {
@@ -91,8 +91,8 @@ impl Execute<RenewClient> for Host<'_> {
                 }
                 Code::TemplateIncomplete => usage!("No period is stored for {name}.")
                     .hint("specify how long it has access with --for."),
-                _ => error.into(),
-            }
+                _ => code.into(),
+            })
         })?;
         let until = format_timestamp(client.valid_until.unwrap_or_default());
         let lifetime =
@@ -167,10 +167,12 @@ impl Execute<RevokeClient> for Host<'_> {
             self.connection.filter(|connection| connection.caller.process.client.as_ref() == Some(name));
         own_connection.inspect(|connection| connection.close_after_response());
         let revoked = self.token.revoke_client(self.access(), name);
-        let confirmation = self.confirm(&revoked).map_err(|error| match error.code() {
-            Code::ArgumentsBad => failure!("There is no client {name}.")
-                .hint("run `strongroom serve clients` to list the clients."),
-            _ => error.into(),
+        let confirmation = self.confirm(&revoked).map_err(|error| {
+            error.explain(|code| match code {
+                Code::ArgumentsBad => failure!("There is no client {name}.")
+                    .hint("run `strongroom serve clients` to list the clients."),
+                _ => code.into(),
+            })
         })?;
         let remark = match confirmation.is_standalone() {
             true => " Each host closes its connections as soon as the revocation reaches it.",

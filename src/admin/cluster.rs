@@ -13,7 +13,7 @@ mod verify;
 
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde::Serialize;
-use strongroom_base::error::{Code, Error, without_error_logging};
+use strongroom_base::error::{Code, Error};
 use strongroom_model::config::{ClusterConfig, SlotConfig};
 use strongroom_protocol::admin::outdated::{OutdatedMembers, Risk};
 use strongroom_protocol::admin::requests::cluster::{ListMembers, ListOutdatedMembers};
@@ -36,7 +36,7 @@ pub fn etcd_config(slot: &SlotConfig) -> Result<&ClusterConfig, Failure> {
 /// cause.
 pub fn build_replication_error(what: &str, stop: ReplicationError) -> Failure {
     match stop {
-        ReplicationError::Local(error) => Failure::new(what).because(error.meaning()).hint(error.remedy()),
+        ReplicationError::Local(error) => Failure::new(what).because(error.meaning()).hint(error.remedy()).caused_by(error),
         ReplicationError::Etcd(fault) => Failure::new(what)
             .because(fault)
             .hint("`strongroom cluster status` shows the state of etcd. With an etcd of your own, also check [slot.cluster] in the configuration."),
@@ -48,14 +48,14 @@ pub fn build_replication_error(what: &str, stop: ReplicationError) -> Failure {
 }
 
 pub fn map_not_a_member_error(error: Error) -> Failure {
-    match error.code() {
+    error.explain(|code| match code {
         Code::ActionProhibited => Failure::new(
             "This token is not a member of a cluster, or was removed from its cluster.",
         )
         .hint("`strongroom cluster create` starts a cluster with a token that was never in one (`cluster init` does with an \
              etcd of your own). A removed host must join again, with a slot that has no token."),
-        _ => error.into(),
-    }
+        _ => code.into(),
+    })
 }
 
 pub fn name_or_hostname(name: Option<String>) -> String {
@@ -65,11 +65,7 @@ pub fn name_or_hostname(name: Option<String>) -> String {
 
 /// Returns the members that run an outdated release, as this host saw them last. It never waits for etcd.
 fn find_outdated_members(token: &Token) -> OutdatedMembers {
-    let found = token
-        .config()
-        .cluster
-        .as_ref()
-        .and_then(|_| without_error_logging(|| versions::outdated(token)).ok());
+    let found = token.config().cluster.as_ref().and_then(|_| versions::outdated(token).ok());
     let versions::MembersBelowLevel { older, unknown } = found.unwrap_or_default();
     OutdatedMembers { older, unknown }
 }

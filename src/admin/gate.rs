@@ -2,7 +2,7 @@
 //! token decides and records; this file maps the table's rights to its policy, and its refusals to messages.
 
 use crate::Failure;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Code, Error};
 use strongroom_base::hint::Hint;
 use strongroom_model::Id;
 use strongroom_protocol::admin::requests::{RequestKind, Right};
@@ -50,7 +50,7 @@ pub(crate) fn was_executed(
     id: Id,
     recent: &mut RecentRequests,
 ) -> Option<bool> {
-    match connection.token.trace_request(id, recent) {
+    match connection.token.trace_request(id, recent).inspect_err(Error::log) {
         Ok(RequestTrace::Found) => Some(true),
         Ok(RequestTrace::Absent) => Some(false),
         Ok(RequestTrace::Inconclusive) | Err(_) => None,
@@ -116,8 +116,8 @@ fn explain(
             )
         }
     };
-    let code = if refusal == Refusal::NoLogin { Error::UserNotLoggedIn } else { Error::ActionProhibited };
+    let code = if refusal == Refusal::NoLogin { Code::UserNotLoggedIn } else { Code::ActionProhibited };
     let mut problem = Failure::new(message).hint(Hint::from(advice));
-    problem.pkcs11_error = Some(code.name());
+    problem.pkcs11_error = Some(code);
     problem
 }

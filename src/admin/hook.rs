@@ -109,5 +109,6 @@ fn take_kind(fields: &mut Fields<'_>) -> DecodeResult<&'static RequestKind> {
 }
 
 fn encode_report(result: Result<(), Failure>) -> Vec<u8> {
+    result.as_ref().err().into_iter().for_each(Failure::log);
     requests::encode(&Report::from(result))
 }

@@ -3,8 +3,9 @@
 use crate::notices::{self, Notice};
 use crate::{Failure, gate, wording};
 use std::sync::Arc;
-use strongroom_base::codec::DecodeResult;
-use strongroom_base::error::{Code, Error};
+use strongroom_base::codec::{DecodeResult, Field};
+use strongroom_base::error::{Error, Reason};
+use strongroom_base::notices::queue_token_notice;
 use strongroom_model::config::Config;
 use strongroom_model::token::Role;
 use strongroom_protocol::admin::confirmation::Confirmation;
@@ -12,7 +13,7 @@ use strongroom_protocol::admin::envelope::{MAX_CHUNK_LENGTH, Sink};
 use strongroom_protocol::admin::report::Report;
 use strongroom_protocol::admin::requests::{self, AnyReply, RequestKind};
 use strongroom_server::administration::ServiceConnection;
-use strongroom_server::{Caller, Server, is_caused_by_caller_input};
+use strongroom_server::{Caller, Server, is_shown_in_report};
 use strongroom_session::Library;
 use strongroom_token::{Access, Login, Token};
 
@@ -58,13 +59,34 @@ impl<'a> Host<'a> {
         Ok(Host { kind, library, token, config, session, login, connection: Some(connection), sink })
     }
 
-    /// Executes the request with these encoded arguments, and returns its encoded report. Fails, and does nothing, if the
-    /// arguments cannot be decoded.
-    pub fn run(mut self, arguments: &[u8]) -> DecodeResult<Vec<u8>> {
+    /// Executes a client's request with these encoded arguments, and returns its encoded report. Fails, and does nothing, if
+    /// the arguments cannot be decoded.
+    pub(crate) fn run(mut self, arguments: &[u8]) -> DecodeResult<Vec<u8>> {
+        let kind = self.kind;
+        let (result, mut notices) = notices::collect(|| requests::dispatch(&mut self, kind, arguments));
+        let result = result?;
+        if let Err(failure) = &result {
+            failure.log();
+            let to_notice = |reason: &Reason| Notice {
+                text: reason.to_string(),
+                is_logged: true,
+                code: Some(reason.code()),
+            };
+            notices.extend(failure.reasons().map(to_notice));
+        }
+        let report: Report<AnyReply> = Report { result, notices: self.filter_notices(notices) };
+        Ok(requests::encode(&report))
+    }
+
+    /// Like [`Host::run`], in the command's own process. Queues the notices, and returns the result.
+    pub fn run_locally<T: Field>(mut self, arguments: &[u8]) -> DecodeResult<Result<T, Failure>> {
         let kind = self.kind;
         let (result, notices) = notices::collect(|| requests::dispatch(&mut self, kind, arguments));
-        let report: Report<AnyReply> = Report { result: result?, notices: self.filter_notices(notices) };
-        Ok(requests::encode(&report))
+        notices.into_iter().for_each(|notice| queue_token_notice(notice.text, notice.code));
+        // The encoding gives the reply its type, and makes a failure read as it does from a host.
+        let sent = Report::from(result?);
+        let received: Report<T> = requests::decode(&requests::encode(&sent), usize::MAX)?;
+        Ok(received.result.map_err(|failure| sent.result.err().into_iter().fold(failure, Failure::after)))
     }
 
     /// The caller's login, in the form that the token's methods take.
@@ -89,12 +111,7 @@ impl<'a> Host<'a> {
 
     /// Adds a line for standard error to the report.
     pub(crate) fn notice(&self, text: String) {
-        notices::add(Notice { text, is_logged: false });
-    }
-
-    /// Removes the notices and logged messages so far from the report, and returns them.
-    pub(crate) fn take_reasons(&self) -> Vec<String> {
-        self.filter_notices(notices::take())
+        notices::add(Notice { text, is_logged: false, code: None });
     }
 
     /// Sends a chunk of at most [`MAX_CHUNK_LENGTH`] bytes. This blocks while the reader is slow, so no lock of the token may
@@ -124,15 +141,11 @@ impl<'a> Host<'a> {
 
     /// Withholds details of the host from a crypto user, as the service does for their other calls.
     fn filter_notices(&self, notices: Vec<Notice>) -> Vec<String> {
-        let sees_all = self.caller().is_none_or(|caller| caller.account.is_privileged())
+        let sees_host = self.caller().is_none_or(|caller| caller.account.is_privileged())
             || self.login.as_ref().is_some_and(|login| login.role != Role::User);
-        let is_about_input = |text: &str| {
-            let name = text.split_once(": ").map(|(name, _)| name);
-            Code::ALL.iter().any(|error| Some(error.name()) == name && is_caused_by_caller_input(*error))
-        };
         let shown = notices
             .into_iter()
-            .filter(|notice| sees_all || !notice.is_logged || is_about_input(&notice.text));
+            .filter(|notice| !notice.is_logged || is_shown_in_report(notice.code, sees_host));
         let mut shown: Vec<_> = shown.map(|notice| notice.text).collect();
         shown.dedup();
         shown

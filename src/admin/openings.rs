@@ -86,8 +86,10 @@ impl Host<'_> {
         if !request.is_approved(&self.token.registry()?) {
             return Ok(());
         }
-        let until =
-            self.explain_refusal("The key was not opened", || self.token.complete_opening(request.id()))?;
+        let until = self
+            .token
+            .complete_opening(request.id())
+            .map_err(|error| self.explain_refusal("The key was not opened", error))?;
         if let Some(until) = until {
             let (host, until) = (&request.statement.host.name, humantime::format_rfc3339_seconds(until));
             self.notice(format!("The key is open at the host {host} until {until}."));
@@ -118,9 +120,10 @@ impl Execute<RequestOpening> for Host<'_> {
             digest,
             command,
         };
-        let request = self.explain_refusal("No request was made", || {
-            self.token.request_opening(self.access(), key, terms, id)
-        })?;
+        let request = self
+            .token
+            .request_opening(self.access(), key, terms, id)
+            .map_err(|error| self.explain_refusal("No request was made", error))?;
         Ok(self.view_request(&self.token.registry()?, &request))
     }
 }
@@ -128,14 +131,18 @@ impl Execute<RequestOpening> for Host<'_> {
 impl Execute<CloseKey> for Host<'_> {
     fn execute(&mut self, CloseKey { key, opening }: CloseKey) -> Result<ClosedOpenings, Failure> {
         self.service_with_openings()?;
-        self.explain_refusal("Nothing was closed", || self.token.close_key(self.access(), key, opening))
+        self.token
+            .close_key(self.access(), key, opening)
+            .map_err(|error| self.explain_refusal("Nothing was closed", error))
     }
 }
 
 impl Execute<ListOpenings> for Host<'_> {
     fn execute(&mut self, ListOpenings { key }: ListOpenings) -> Result<Vec<OpeningView>, Failure> {
         self.service_with_openings()?;
-        self.explain_refusal("No openings were listed", || self.token.list_openings(self.access(), key))
+        self.token
+            .list_openings(self.access(), key)
+            .map_err(|error| self.explain_refusal("No openings were listed", error))
     }
 }
 

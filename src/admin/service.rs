@@ -27,7 +27,7 @@ impl Execute<LogOutUser> for Host<'_> {
         }
         let count = server
             .log_out_of_slot(token.config().id, name)
-            .map_err(|error| build_unstored_logout_error(error.name()))?;
+            .map_err(|error| build_unstored_logout_error(error.name()).caused_by(error))?;
         let output = report_logout(name, count as u64, || token.unconfirmed_members())?;
         Ok(self.warn_about_outdated_members(output))
     }

@@ -2,19 +2,19 @@
 
 use crate::{Failure, failure};
 use std::path::Path;
-use strongroom_base::error::{Code, Error, without_error_logging};
+use strongroom_base::error::{Code, Error};
 use strongroom_base::hint::{Hint, hint};
 use strongroom_base::path::quoted;
 
 /// Converts the error of a change to an account. `unchanged` starts the message, for example "alice was not deleted".
 pub fn map_change_error(error: Error, unchanged: &str, min_password_length: usize) -> Failure {
-    match error.code() {
+    error.explain(|code| match code {
         Code::PinLenRange => build_password_length_error(min_password_length),
         Code::ArgumentsBad | Code::ActionProhibited => {
             failure!("{unchanged}; nothing was changed.")
         }
-        _ => error.into(),
-    }
+        _ => code.into(),
+    })
 }
 
 pub(crate) const WAIT_FOR_FIRST_SYNC: &str = "start this host's service or agent, and wait until `strongroom cluster status` shows that it is in sync.";
@@ -22,7 +22,7 @@ pub(crate) const WAIT_FOR_FIRST_SYNC: &str = "start this host's service or agent
 /// Returns what to do if this host has joined a cluster, and still lacks the token's records. Such a token fails like a
 /// damaged one, but must not be restored.
 pub fn advise_on_incomplete_token(token: &strongroom_token::Token) -> Option<&'static str> {
-    without_error_logging(|| token.awaits_first_sync()).then_some(WAIT_FOR_FIRST_SYNC)
+    token.awaits_first_sync().then_some(WAIT_FOR_FIRST_SYNC)
 }
 
 /// Returns the way out for a token whose file is damaged. A restore over it is none, because that has to read it.
@@ -68,11 +68,13 @@ pub fn format_move_aside(token: &Path) -> String {
 
 /// Builds the error for a token that cannot be opened or read. The token logs the underlying cause separately.
 pub fn build_unusable_token_error(token: &strongroom_token::Token, error: Error) -> Failure {
-    let next = match error.code() {
-        Code::DeviceError => advise_on_damaged_token(token),
-        _ => "run `strongroom doctor` to check the token's file and seal key.".into(),
-    };
-    failure!("The token {} cannot be used.", token.path().display()).hint(next)
+    error.explain(|code| {
+        let next = match code {
+            Code::DeviceError => advise_on_damaged_token(token),
+            _ => "run `strongroom doctor` to check the token's file and seal key.".into(),
+        };
+        failure!("The token {} cannot be used.", token.path().display()).hint(next)
+    })
 }
 
 /// Builds the error for a password that is too short or too long.

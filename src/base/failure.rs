@@ -1,7 +1,7 @@
 //! The error of a command: what went wrong, why, and what to do next. Libraries return it, and only `cli` prints it.
 
 use crate::codec::{DecodeResult, Field, Fields, Reader, Writer};
-use crate::error::{Code, Error};
+use crate::error::{Cause, Code, Error, Reason};
 use crate::hint::{Advice, Hint};
 use crate::output::Output;
 
@@ -30,8 +30,10 @@ pub struct Failure {
     pub hint: Option<Hint>,
     /// 1 in general, 2 for a usage error, and up to 3 for monitoring systems.
     pub exit_code: u8,
-    /// The name of the underlying PKCS#11 error, if there is one.
-    pub pkcs11_error: Option<&'static str>,
+    /// The PKCS#11 error that the failure stands for, if there is one.
+    pub pkcs11_error: Option<Code>,
+    /// The errors that have led to the failure. Their reasons are printed after `causes`. On the wire they are notices.
+    pub errors: Vec<Error>,
     /// Output to show along with the failure.
     pub output: Option<Box<Output>>,
     /// Whether `output` is printed instead of the message. Has no effect with --json.
@@ -50,6 +52,7 @@ impl Failure {
             hint: None,
             exit_code: 1,
             pkcs11_error: None,
+            errors: Vec::new(),
             output: None,
             replaces_message: false,
             is_unsupported: false,
@@ -81,6 +84,32 @@ impl Failure {
         self
     }
 
+    /// Keeps the cause and the reasons of an error that this failure puts in other words.
+    pub fn caused_by(mut self, error: Error) -> Failure {
+        self.errors.push(error);
+        self
+    }
+
+    /// Keeps the errors of an earlier failure, which this one replaces.
+    pub fn after(mut self, mut earlier: Failure) -> Failure {
+        earlier.errors.append(&mut self.errors);
+        Failure { errors: earlier.errors, ..self }
+    }
+
+    pub fn is(&self, cause: Cause) -> bool {
+        self.errors.iter().any(|error| error.is(cause))
+    }
+
+    /// The reasons of all errors, oldest first.
+    pub fn reasons(&self) -> impl Iterator<Item = &Reason> {
+        self.errors.iter().flat_map(Error::reasons)
+    }
+
+    /// Logs the reasons, for a caller that continues in spite of the failure.
+    pub fn log(&self) {
+        self.errors.iter().for_each(Error::log);
+    }
+
     /// Says what to do next.
     pub fn hint(self, advice: impl Advice) -> Failure {
         Failure { hint: Some(advice.into()), ..self }
@@ -104,9 +133,11 @@ impl Failure {
         self
     }
 
-    /// Formats the failure as one line, for a log.
+    /// Formats the failure with its reasons as one line, for a log.
     pub fn to_line(&self) -> String {
-        format_line(&self.message, &self.causes, self.hint.as_ref().map(Hint::to_string))
+        let causes: Vec<_> =
+            self.causes.iter().cloned().chain(self.reasons().map(Reason::to_string)).collect();
+        format_line(&self.message, &causes, self.hint.as_ref().map(Hint::to_string))
     }
 }
 
@@ -118,11 +149,24 @@ pub fn format_line(message: &str, causes: &[String], hint: Option<String>) -> St
         .fold(message.into(), |line, part| line + &part)
 }
 
+impl Error {
+    /// Puts the error in the words that `describe` chooses for its code. The failure keeps the cause and the reasons.
+    pub fn explain(self, describe: impl FnOnce(Code) -> Failure) -> Failure {
+        describe(self.code()).caused_by(self)
+    }
+}
+
 /// Takes the message and the hint from the table of PKCS#11 errors.
+impl From<Code> for Failure {
+    fn from(code: Code) -> Failure {
+        let failure = Failure::new(format!("{} ({code})", code.meaning())).hint(code.remedy());
+        Failure { pkcs11_error: Some(code), ..failure }
+    }
+}
+
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        let failure = Failure::new(format!("{} ({})", error.meaning(), error.name())).hint(error.remedy());
-        Failure { pkcs11_error: Some(error.name()), ..failure }
+        error.explain(Failure::from)
     }
 }
 
@@ -133,7 +177,7 @@ impl Field for Failure {
             ("causes", &self.causes),
             ("advice", &self.hint.as_ref().map(Hint::to_string)),
             ("exit_code", &u32::from(self.exit_code)),
-            ("pkcs11_error", &self.pkcs11_error.map(str::to_owned)),
+            ("pkcs11_error", &self.pkcs11_error.map(|code| code.name().to_owned())),
             ("output", self.output.as_deref().map_or(&() as &dyn Field, |output| output)),
             ("replaces_message", &self.replaces_message),
         ]);
@@ -144,14 +188,14 @@ impl Field for Failure {
         // Whatever a host sends, a failure stays a failure.
         let exit_code = Some(fields.take::<u32>("exit_code")?).filter(|code| (1..=3).contains(code));
         let error: Option<String> = fields.take("pkcs11_error")?;
-        let mut names = Code::ALL.iter().map(|known| known.name());
         let output = fields.take::<Option<Output>>("output")?.map(Box::new);
         Ok(Failure {
             message: fields.take("message")?,
             causes: fields.take("causes")?,
             hint: fields.take::<Option<String>>("advice")?.as_deref().map(Hint::parse),
             exit_code: exit_code.unwrap_or(1) as u8,
-            pkcs11_error: names.find(|name| error.as_deref() == Some(name)),
+            pkcs11_error: error.as_deref().and_then(Code::named),
+            errors: Vec::new(),
             replaces_message: fields.take::<bool>("replaces_message")? && output.is_some(),
             output,
             is_unsupported: false,

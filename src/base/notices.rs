@@ -1,5 +1,6 @@
 //! What a command has to mention besides its result. Any layer may add a notice, and only the command prints them.
 
+use crate::error::Code;
 use crate::lock::locked;
 use crate::text::printable;
 use std::fmt::Display;
@@ -9,21 +10,23 @@ use std::sync::Mutex;
 pub struct QueuedNotice {
     pub text: String,
     /// Whether a host or its token has written it.
-    pub is_reason: bool,
+    pub is_from_token: bool,
+    /// The code, if the token has continued in spite of an error, such as a damaged record in a search.
+    pub code: Option<Code>,
 }
 
-/// Messages logged while the command ran. They are shown as the causes of a failure, or as notices.
-static LOGGED_MESSAGES: Mutex<Vec<QueuedNotice>> = Mutex::new(Vec::new());
+/// The notices and warnings of the running command. They are shown after its output, or below its failure.
+static NOTICES: Mutex<Vec<QueuedNotice>> = Mutex::new(Vec::new());
 
 /// Queues a notice to print on standard error when the command ends. Use it only for information that scripts reading
 /// standard output do not need.
 pub fn queue_notice(text: String) {
-    locked(&LOGGED_MESSAGES).push(QueuedNotice { text, is_reason: false });
+    locked(&NOTICES).push(QueuedNotice { text, is_from_token: false, code: None });
 }
 
-/// Queues what a host or its token has logged.
-pub fn queue_reason(text: String) {
-    locked(&LOGGED_MESSAGES).push(QueuedNotice { text, is_reason: true });
+/// Queues a notice or warning of a host or its token.
+pub fn queue_token_notice(text: String, code: Option<Code>) {
+    locked(&NOTICES).push(QueuedNotice { text, is_from_token: true, code });
 }
 
 /// Names a part of an input that the command does not use.
@@ -31,16 +34,6 @@ pub fn note_skipped(input: impl Display, part: impl Display) {
     queue_notice(printable(&format!("{input}: skipped {part}.")));
 }
 
-/// Returns whether such a message is waiting to be shown.
-pub fn has_logged(matches: impl Fn(&str) -> bool) -> bool {
-    locked(&LOGGED_MESSAGES).iter().any(|message| matches(&message.text))
-}
-
 pub fn take_notices() -> Vec<QueuedNotice> {
-    std::mem::take(&mut *locked(&LOGGED_MESSAGES))
-}
-
-/// Takes the reasons, and leaves the command's own notices.
-pub fn take_reasons() -> Vec<String> {
-    locked(&LOGGED_MESSAGES).extract_if(.., |message| message.is_reason).map(|message| message.text).collect()
+    std::mem::take(&mut *locked(&NOTICES))
 }

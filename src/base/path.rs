@@ -1,17 +1,28 @@
 //! Helpers for file paths: finding the parent directory, reporting I/O errors, and quoting for a shell.
 
-use crate::error::Error;
+use crate::error::{Cause, Error};
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// Converts an I/O error to a PKCS#11 error, and logs the reason.
+/// Converts an I/O error to a PKCS#11 error.
 pub fn file_error(path: &Path, error: &std::io::Error) -> Error {
     let mapped = match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => Error::DeviceMemory,
         ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => Error::TokenWriteProtected,
+        _ if is_about_opening(error) => Error::DeviceError.with_cause(Cause::UnopenedFile),
         _ => Error::DeviceError,
     };
     mapped.because(format_args!("{}: {error}", path.display()))
+}
+
+/// Returns whether an error only means that the file's name is too long, or that too many files are open.
+fn is_about_opening(error: &std::io::Error) -> bool {
+    #[cfg(unix)]
+    if let Some(rustix::io::Errno::MFILE | rustix::io::Errno::NFILE) = rustix::io::Errno::from_io_error(error)
+    {
+        return true;
+    }
+    error.kind() == ErrorKind::InvalidFilename
 }
 
 /// The directory that contains a file: `.` for a bare file name.

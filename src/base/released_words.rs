@@ -31,10 +31,10 @@ impl ReleasedPhrase<'_> {
     pub fn is_stated_by(self, message: &str) -> bool {
         let words = self.words();
         match self {
-            ReleasedPhrase::ClosedKey | ReleasedPhrase::DiskFull => message.starts_with(words),
-            ReleasedPhrase::ApprovalNeeded | ReleasedPhrase::NoApprovalNeeded => message
-                .strip_prefix("CKR_ACTION_PROHIBITED: ")
-                .is_some_and(|reason| reason.starts_with(words)),
+            ReleasedPhrase::ClosedKey
+            | ReleasedPhrase::DiskFull
+            | ReleasedPhrase::ApprovalNeeded
+            | ReleasedPhrase::NoApprovalNeeded => message.starts_with(words),
             ReleasedPhrase::UnopenedFile => [words, "Too many open files", "File name too long"]
                 .iter()
                 .any(|words| message.contains(words)),

@@ -268,10 +268,12 @@ fn prune_log(context: &mut Context, before: String, exported: &Path) -> CommandR
     context.name_answering_host()?;
     let log = describe_log(context)?;
     let ExportProof { first, tip, digest } =
-        ExportProof::from_export(export, log.key, log.first).map_err(|error| match error.code() {
-            Code::ActionProhibited => Failure::new("The audit log was not pruned.")
-                .hint("export the entries first with `strongroom audit export --out FILE`."),
-            _ => error.into(),
+        ExportProof::from_export(export, log.key, log.first).map_err(|error| {
+            error.explain(|code| match code {
+                Code::ActionProhibited => Failure::new("The audit log was not pruned.")
+                    .hint("export the entries first with `strongroom audit export --out FILE`."),
+                _ => code.into(),
+            })
         })?;
     context.administer(PruneAuditLog { before, first, tip: (tip.sequence, tip.hash), digest })
 }

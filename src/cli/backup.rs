@@ -152,7 +152,7 @@ fn find_origins(context: &mut Context, sources: &[BackupSource]) -> Result<Vec<B
     let mut origins = Vec::new();
     for sources in sources.chunks(BACKUPS_PER_REQUEST) {
         if context.remote_slot()?.is_some()
-            && let Err(failure) = context.session()
+            && let Err(failure) = context.session().inspect_err(Failure::log)
         {
             let (reason, _) = failure.message_and_advice();
             queue_notice(format!("{reason}. So it is unknown whether the intact backups are of this token."));

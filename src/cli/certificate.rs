@@ -188,11 +188,13 @@ impl Run for CertificateCommand {
                 {
                     return Err(Failure::new("Nothing was deleted."));
                 }
-                session.destroy([found]).map_err(|error| match error.code() {
-                    Code::ActionProhibited => {
-                        Failure::new("Only the user who imported it or an officer may delete it.")
-                    }
-                    _ => error.into(),
+                session.destroy([found]).map_err(|error| {
+                    error.explain(|code| match code {
+                        Code::ActionProhibited => {
+                            Failure::new("Only the user who imported it or an officer may delete it.")
+                        }
+                        _ => code.into(),
+                    })
                 })?;
                 Ok(Output::message(
                     format!("{certificate} is deleted."),

@@ -22,7 +22,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use strongroom_base::codec::Field;
 use strongroom_base::error::Error;
-use strongroom_base::notices::queue_reason;
+use strongroom_base::notices::queue_token_notice;
 use strongroom_client::admin::{Session, retry_while_hung};
 use strongroom_crypto::Secret;
 use strongroom_model::config::{Config, Durability, RemoteSlot};
@@ -145,8 +145,8 @@ impl Context {
                 Some(path) => Config::read(path),
                 None => Config::load(None),
             };
-            let config = config.map_err(|_| {
-                Failure::new("The configuration cannot be used.").hint(
+            let config = config.map_err(|error| {
+                Failure::new("The configuration cannot be used.").caused_by(error).hint(
                     "correct the configuration, or specify another with --config; `strongroom doctor` shows which \
                      file is read.",
                 )
@@ -386,11 +386,10 @@ impl Context {
             }
             _ => Ok(()),
         };
-        let report = match session.as_ref().and_then(|session| session.connection()) {
-            Some(connection) => connection.administer(kind, arguments, &mut sink),
-            None => self.administer_locally(kind, &arguments, session.as_deref(), &mut sink)?,
+        let result = match session.as_ref().and_then(|session| session.connection()) {
+            Some(connection) => accept_report(connection.administer(kind, arguments, &mut sink)),
+            None => self.administer_locally(kind, &arguments, session.as_deref(), &mut sink),
         };
-        let result = accept_report(report);
         sink_failure.map_or(result, Err)
     }
 
@@ -423,7 +422,7 @@ impl Context {
 
 /// Queues the notices of a report, and returns its result.
 pub(crate) fn accept_report<T>(report: Report<T>) -> Result<T, Failure> {
-    report.notices.into_iter().for_each(queue_reason);
+    report.notices.into_iter().for_each(|notice| queue_token_notice(notice, None));
     report.result
 }
 

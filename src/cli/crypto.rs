@@ -20,7 +20,7 @@ use streams::{InputOptions, OutputSink, decode_base64_argument, read_input_file}
 use strongroom_base::error::{Code, Error};
 use strongroom_base::format;
 use strongroom_base::hint::hint;
-use strongroom_base::notices::{queue_notice, take_reasons};
+use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_files::output::FileSensitivity;
@@ -216,9 +216,8 @@ impl OperationOptions {
         )?;
         let version = match (task.decrypt_with_any_version(context, &mut |part| sink.write(part)), decoded) {
             (Err(failure), Some(decoded))
-                if sink.length == 0 && failure.pkcs11_error != Some(Code::PinIncorrect.name()) =>
+                if sink.length == 0 && failure.pkcs11_error != Some(Code::PinIncorrect) =>
             {
-                take_reasons();
                 let task = self.prepare_task(context, Purpose::Decrypt, (usage, None), decoded)?;
                 task.decrypt_with_any_version(context, &mut |part| sink.write(part))?
             }
@@ -275,10 +274,8 @@ fn verify(
         return verify_signature(context, work, &mut task, &decoded, format);
     }
     task.source.spool_to_temporary_file()?;
-    verify_signature(context, work, &mut task, supplied, format).or_else(|_| {
-        take_reasons();
-        verify_signature(context, work, &mut task, &decoded, format)
-    })
+    verify_signature(context, work, &mut task, supplied, format)
+        .or_else(|_| verify_signature(context, work, &mut task, &decoded, format))
 }
 
 fn verify_signature(
@@ -312,7 +309,6 @@ fn verify_signature(
         Err(error) if error == Error::SignatureInvalid && !is_pipe => {
             for other in versions::list_other_versions(&session, task.key)? {
                 if matches!(task.verify(context, other, signature), Ok(Ok(()))) {
-                    take_reasons();
                     let (name, code) = (versions::version_label_or_id(&session, other)?, error.name());
                     return Err(failure!(
                         "The signature was created by {name}, another version of this key. ({code})"

@@ -92,13 +92,13 @@ impl Run for Emergency {
             }
         };
         let confirmation = Confirmation::wait(&changed, || token.unconfirmed_members()).map_err(|error| {
-            match error.code() {
+            error.explain(|code| match code {
                 Code::ArgumentsBad => Failure::new("There is nothing to remedy; nothing was changed."),
                 Code::PinIncorrect => {
                     Failure::new("The password is wrong; nothing was changed.").hint("try again.")
                 }
-                _ => error.into(),
-            }
+                _ => code.into(),
+            })
         })?;
         let output = confirmation.message(done, json!({ "act": act }));
         confirmation.finish(output)
@@ -124,10 +124,10 @@ impl Emergency {
         self.confirm(effect, "its ID", &id.to_string())?;
         match token.discard_damaged_object(officer.access(), id) {
             Ok(()) => {}
-            Err(error) if error == Error::Pending => {}
+            Err(error) if error == Error::Pending => error.log(),
             Err(error) if matches!(error.code(), Code::ArgumentsBad | Code::DeviceError) => {
                 return Err(failure!("{id} is not a damaged record that can be removed by itself; nothing was changed.")
-                    .hint("if `strongroom verify` names it, restore a backup to a new location, or replace this host of the cluster."));
+                    .caused_by(error).hint("if `strongroom verify` names it, restore a backup to a new location, or replace this host of the cluster."));
             }
             Err(other) => return Err(other.into()),
         }

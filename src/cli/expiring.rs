@@ -161,7 +161,10 @@ fn scan(context: &mut Context, now: SystemTime) -> Result<ScanResult, Failure> {
             Ok(false) => scan.without_login.push(slot.to_string()),
             // The slot is unreachable because this client's TLS certificate has expired. The output already lists that
             // expiry, so print a notice instead of failing.
-            Err(failure) if is_locked_out => queue_notice(format!("{}.", failure.message_and_advice().0)),
+            Err(failure) if is_locked_out => {
+                failure.log();
+                queue_notice(format!("{}.", failure.message_and_advice().0))
+            }
             Err(failure) if slots.len() == 1 && items.is_empty() => return Err(failure),
             Err(failure) => scan.errors.push(format!("Slot {slot}: {}", failure.to_single_line())),
         }

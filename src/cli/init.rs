@@ -78,7 +78,10 @@ impl Init {
     /// changed" output with `--skip-existing`, and an error without it.
     fn handle_existing_token(&self, context: &mut Context) -> Result<Option<Output>, Failure> {
         let token = context.token()?;
-        let Some(info) = token.info().ok().filter(|info| !info.serial.is_empty()) else { return Ok(None) };
+        let Some(info) = token.info().inspect_err(Error::log).ok().filter(|info| !info.serial.is_empty())
+        else {
+            return Ok(None);
+        };
         let sentence = format!(
             "The token {} in {} is already initialised; nothing was changed.",
             info.label,

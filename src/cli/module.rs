@@ -9,6 +9,7 @@ use crate::output::{Failure, failure};
 use cryptoki_sys::*;
 use std::path::Path;
 use std::ptr::{from_ref, null_mut};
+use strongroom_base::error::Error;
 use strongroom_base::real_path::real_path;
 use strongroom_crypto::Secret;
 
@@ -16,6 +17,8 @@ use strongroom_crypto::Secret;
 pub(crate) struct ModuleError {
     call: &'static str,
     pub(crate) code: CK_RV,
+    /// Only the library that is linked into this command can pass its error.
+    error: Option<Error>,
 }
 
 impl From<ModuleError> for Failure {
@@ -24,7 +27,8 @@ impl From<ModuleError> for Failure {
             Some(error) => error.name().to_owned(),
             None => format!("{:#x}", module_error.code),
         };
-        failure!("The PKCS#11 library returned {name} from {}.", module_error.call)
+        let failure = failure!("The PKCS#11 library returned {name} from {}.", module_error.call);
+        module_error.error.into_iter().fold(failure, Failure::caused_by)
     }
 }
 
@@ -45,13 +49,13 @@ pub(crate) struct ModuleToken {
 
 macro_rules! call {
     ($module:expr, $name:ident($($argument:expr),*)) => {{
-        let code = match $module.functions.$name {
+        let (code, error) = match $module.functions.$name {
             // SAFETY: every pointer argument refers to a value that outlives the call, and is passed with its correct
             // length wherever PKCS#11 requires one.
-            Some(function) => unsafe { function($($argument),*) },
-            None => CKR_FUNCTION_NOT_SUPPORTED,
+            Some(function) => strongroom_pkcs11::call_with_error(|| unsafe { function($($argument),*) }),
+            None => (CKR_FUNCTION_NOT_SUPPORTED, None),
         };
-        if code == CKR_OK { Ok(()) } else { Err(ModuleError { call: stringify!($name), code }) }
+        if code == CKR_OK { Ok(()) } else { Err(ModuleError { call: stringify!($name), code, error }) }
     }};
 }
 use call;
@@ -215,6 +219,7 @@ impl ModuleSession<'_> {
         };
         let found = [CKM_AES_KEY_WRAP_KWP, CKM_AES_KEY_WRAP_PAD].into_iter().find(wraps);
         let mechanism = found.ok_or(ModuleError {
+            error: None,
             call: "C_GetMechanismInfo of CKM_AES_KEY_WRAP_PAD",
             code: CKR_MECHANISM_INVALID,
         })?;

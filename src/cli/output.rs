@@ -20,9 +20,10 @@ use std::io::{ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use strongroom_base::error::{Code, Reason};
 use strongroom_base::failure::format_line;
 use strongroom_base::lock::locked;
-use strongroom_base::notices::{QueuedNotice, queue_reason, take_notices, take_reasons};
+use strongroom_base::notices::{QueuedNotice, queue_token_notice, take_notices};
 use strongroom_base::text::{escape_json, needs_escape, printable};
 use strongroom_base::warning::print_stderr;
 
@@ -31,11 +32,10 @@ pub(crate) trait FailureText {
     /// Returns the message without its full stop, and the advice.
     fn message_and_advice(&self) -> (String, String);
 
-    /// Formats the failure as one line, for a command that continues with other files. Drains the messages that the
-    /// library logged since the last call, and includes them as causes.
+    /// Formats the failure as one line, for a command that continues with other files.
     fn to_single_line(&self) -> String;
 
-    fn render_json(&self, reasons: &[String]) -> Value;
+    fn render_json(&self, notices: &[QueuedNotice]) -> Value;
 }
 
 impl FailureText for Failure {
@@ -47,38 +47,48 @@ impl FailureText for Failure {
     }
 
     fn to_single_line(&self) -> String {
-        let mut reasons: Vec<_> = take_reasons().iter().map(render_cause).collect();
-        reasons.dedup();
-        render_line(self, &reasons)
+        render_line(self, &[])
     }
 
-    fn render_json(&self, reasons: &[String]) -> Value {
-        let mut object = json!({ "error_code": 1, "data": render_line(self, reasons) });
+    fn render_json(&self, notices: &[QueuedNotice]) -> Value {
+        let mut object = json!({ "error_code": 1, "data": render_line(self, notices) });
         if let Some(shown) = &self.output {
             object["shown"] = shown.data().clone();
         }
-        // Messages logged by the library begin with the name of the PKCS#11 error, followed by a colon.
-        let mut named = reasons.iter().filter_map(|reason| reason.split_once(':')).map(|(name, _)| name);
-        let name = self.pkcs11_error.or_else(|| named.rfind(|name| name.starts_with("CKR_")));
-        if let Some(name) = name {
-            object["pkcs11_error"] = name.into();
+        let codes = notices.iter().filter_map(|notice| notice.code).chain(self.reasons().map(Reason::code));
+        if let Some(code) = self.pkcs11_error.or(codes.last()) {
+            object["pkcs11_error"] = code.name().into();
         }
         object
     }
 }
 
-fn render_causes(failure: &Failure) -> impl Iterator<Item = String> {
-    failure.causes.iter().map(|cause| if failure.is_from_host { render_cause(cause) } else { cause.clone() })
+/// Returns the lines that explain a failure: its causes, the command's notices, and the reasons of its errors.
+fn render_causes(failure: &Failure, notices: &[QueuedNotice]) -> Vec<String> {
+    let causes = failure
+        .causes
+        .iter()
+        .map(|cause| if failure.is_from_host { render_cause(cause) } else { cause.clone() });
+    let mut lines: Vec<_> = notices.iter().map(render_notice).chain(render_reasons(failure)).collect();
+    lines.dedup();
+    causes.chain(lines).collect()
 }
 
-fn render_line(failure: &Failure, reasons: &[String]) -> String {
-    let causes: Vec<_> = render_causes(failure).chain(reasons.iter().cloned()).collect();
-    format_line(&failure.message, &causes, failure.hint.clone().map(render_hint))
+pub(crate) fn render_reasons(failure: &Failure) -> impl Iterator<Item = String> {
+    failure.reasons().map(|reason| render_cause(reason.to_string()))
 }
 
-pub(crate) fn render_failure(failure: &Failure, reasons: &[String]) -> String {
+fn render_notice(notice: &QueuedNotice) -> String {
+    if notice.is_from_token { render_cause(&notice.text) } else { notice.text.clone() }
+}
+
+fn render_line(failure: &Failure, notices: &[QueuedNotice]) -> String {
+    format_line(&failure.message, &render_causes(failure, notices), failure.hint.clone().map(render_hint))
+}
+
+pub(crate) fn render_failure(failure: &Failure, notices: &[QueuedNotice]) -> String {
     let mut text = format!("strongroom: {}\n", escape_typed_words(failure.message.clone()));
-    for cause in render_causes(failure).chain(reasons.iter().cloned()) {
+    for cause in render_causes(failure, notices) {
         text += &format!("  {}\n", escape_typed_words(cause).trim_end().replace('\n', "\n  "));
     }
     if let Some(hint) = failure.hint.clone().map(render_hint) {
@@ -101,27 +111,29 @@ pub(crate) fn render_for_terminal(output: &Output) -> Vec<u8> {
 pub(crate) fn print_command_result(outcome: &CommandResult, json: bool) -> ExitCode {
     #[cfg(unix)]
     strongroom_daemon::service_log::report_suppressed();
-    let reasons = reasons();
     match outcome {
         Ok(output) => {
             match json && !output.is_silent() {
                 true => print_json_line(format_args!("{{\"error_code\":0,\"data\":{}}}", output.data())),
                 false => print(&render_for_terminal(output)),
             };
-            for reason in reasons {
-                print_stderr(format_args!("strongroom: {}\n", escape_typed_words(reason)));
+            for notice in take_rendered_notices() {
+                print_stderr(format_args!("strongroom: {}\n", escape_typed_words(notice)));
             }
             exit_code(0)
         }
-        Err(failure) if failure.message.is_empty() => exit_code(failure.exit_code),
         Err(failure) => {
+            let notices = take_notices();
+            if failure.message.is_empty() {
+                return exit_code(failure.exit_code);
+            }
             let is_printed = match (json, failure.output.as_deref()) {
-                (true, _) => print_json_line(failure.render_json(&reasons)),
+                (true, _) => print_json_line(failure.render_json(&notices)),
                 (false, shown) => shown.is_none_or(|output| print(&render_for_terminal(output))),
             };
             let is_on_stdout = json || failure.replaces_message;
             if !is_on_stdout || (!is_printed && locked(&WRITE_ERROR).is_some()) {
-                print_stderr(render_failure(failure, &reasons));
+                print_stderr(render_failure(failure, &notices));
             }
             exit_code(failure.exit_code)
         }
@@ -199,12 +211,11 @@ pub(crate) fn supports_colour() -> bool {
     std::io::stdout().is_terminal() && is_capable && !is_set("NO_COLOR")
 }
 
-/// Drains the messages logged since the last call, without consecutive duplicates.
-pub(crate) fn reasons() -> Vec<String> {
-    let mut reasons = take_notices();
-    reasons.dedup();
-    let render = |QueuedNotice { text, is_reason }| if is_reason { render_cause(text) } else { text };
-    reasons.into_iter().map(render).collect()
+/// Takes the notices that have not been printed yet, without consecutive duplicates.
+pub(crate) fn take_rendered_notices() -> Vec<String> {
+    let mut notices: Vec<_> = take_notices().iter().map(render_notice).collect();
+    notices.dedup();
+    notices
 }
 
 struct CollectingLogger;
@@ -221,13 +232,13 @@ impl log::Log for CollectingLogger {
             if strongroom_admin::add_to_report(record) | strongroom_daemon::service_log::write(record) {
                 return;
             }
-            queue_reason(record.args().to_string());
+            queue_token_notice(record.args().to_string(), Code::of_log_record(record));
         }
     }
     fn flush(&self) {}
 }
 
-/// Installs the logger that collects the library's messages for the command's output.
+/// Installs the logger that collects the library's warnings for the command's output.
 pub(crate) fn install_collecting_logger() {
     let _ = log::set_logger(&CollectingLogger);
     log::set_max_level(log::LevelFilter::Warn);

@@ -47,8 +47,8 @@ impl ReplicationDestination {
             )
         })?;
         let token = Token::new(slot);
-        token.check_ready().map_err(|_| {
-            failure!("The token {} cannot be used.", token.path().display()).hint(
+        token.check_ready().map_err(|error| {
+            failure!("The token {} cannot be used.", token.path().display()).caused_by(error).hint(
                 "create the destination token with `strongroom cluster clone`, or check an existing one by \
                  running `doctor` with its --config and --slot.",
             )
@@ -83,18 +83,20 @@ impl ReplicationDestination {
         let status = SecondFactorStatus { user: user.id, key: user.second_factor };
         let password =
             context.options.identity.add_second_factor_from(|| Ok(Some(status)), &name, password)?;
-        token.log_in(user.role, Some(&name), &password).map_err(|error| match error.code() {
-            Code::PinIncorrect
-                if status.key.is_some() && context.options.identity.approver_key_files().is_empty() =>
-            {
-                failure!("{name} has a second factor on the destination token.")
-                    .hint("pass its key file with --approver-key.")
-            }
-            Code::PinIncorrect => {
-                failure!("The password of {name} on the destination token is wrong.")
-            }
-            Code::PinLocked => failure!("{name} is locked on the destination token."),
-            _ => error.into(),
+        token.log_in(user.role, Some(&name), &password).map_err(|error| {
+            error.explain(|code| match code {
+                Code::PinIncorrect
+                    if status.key.is_some() && context.options.identity.approver_key_files().is_empty() =>
+                {
+                    failure!("{name} has a second factor on the destination token.")
+                        .hint("pass its key file with --approver-key.")
+                }
+                Code::PinIncorrect => {
+                    failure!("The password of {name} on the destination token is wrong.")
+                }
+                Code::PinLocked => failure!("{name} is locked on the destination token."),
+                _ => code.into(),
+            })
         })
     }
 }
@@ -105,13 +107,15 @@ pub(crate) fn write_access(login: &Arc<Login>) -> Access<'_> {
 
 pub(crate) fn map_replication_error(what: &str) -> impl Fn(Error) -> Failure {
     let unchanged = format!("{what} was not replicated; nothing was changed.");
-    move |error| match error.code() {
-        Code::ActionProhibited | Code::ArgumentsBad | Code::FunctionFailed => Failure::new(&*unchanged),
-        Code::UserNotLoggedIn | Code::ObjectHandleInvalid | Code::KeyHandleInvalid => Failure::new(
-            &*unchanged,
-        )
-        .hint("log in to both tokens as the object's owner or as an officer, with --user and --to-user."),
-        _ => error.into(),
+    move |error| {
+        error.explain(|code| match code {
+            Code::ActionProhibited | Code::ArgumentsBad | Code::FunctionFailed => Failure::new(&*unchanged),
+            Code::UserNotLoggedIn | Code::ObjectHandleInvalid | Code::KeyHandleInvalid => Failure::new(
+                &*unchanged,
+            )
+            .hint("log in to both tokens as the object's owner or as an officer, with --user and --to-user."),
+            _ => code.into(),
+        })
     }
 }
 

@@ -13,7 +13,7 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
-use strongroom_model::approval::acts::NO_APPROVAL_NEEDED;
+use strongroom_model::approval::acts::build_no_approval_needed_error;
 use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
 use strongroom_protocol::admin::requests::users::{
@@ -198,7 +198,7 @@ impl PasswordChange {
     /// Changes the user's own password, as C_SetPIN does. This needs the current password, but no officer.
     fn change_own(&self, context: &mut Context) -> CommandResult {
         if context.is_requesting {
-            return Err(Error::ActionProhibited.because(NO_APPROVAL_NEEDED).into());
+            return Err(build_no_approval_needed_error().into());
         }
         let login = context.authorize::<ChangePassword>(false)?;
         let (name, end_logins) = (&login.user.name, self.end_logins);

@@ -30,7 +30,7 @@ pub fn run_agent(
     monitor.map(|address| metrics_endpoint::serve(address, source)).transpose()?;
     service_log::start_service_log();
     migrate_log_in_background(token);
-    sync::run(token, config, &service, is_standby).map_err(|error| match error.code() {
+    sync::run(token, config, &service, is_standby).map_err(|error| error.explain(|code| match code {
         Code::ActionProhibited if token.was_removed_from_cluster().unwrap_or(false) => {
             Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").hint(
                 "no action is needed, but you can disable this host's agent. To rejoin, run `strongroom \
@@ -44,8 +44,8 @@ pub fn run_agent(
         Code::CantLock => Failure::new("Another agent is already replicating this token.")
             .hint("no action is needed. To replace the running agent, stop it first, or use --standby to take over \
              when it exits."),
-        _ => error.into(),
-    })?;
+        _ => code.into(),
+    }))?;
     Ok(Output::silent())
 }
 
@@ -137,6 +137,7 @@ pub fn render_unit(source: &UnitSource, metrics: Option<SocketAddr>) -> Result<S
 pub(crate) fn migrate_log_in_background(token: &'static Token) {
     std::thread::spawn(|| {
         if let Err(error) = token.migrate_audit_log() {
+            error.log();
             log::warn!("the audit log of {} was not migrated: {error}", token.path().display());
         }
     });

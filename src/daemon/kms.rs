@@ -6,7 +6,7 @@ use crate::service_log;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use strongroom_base::error::Error;
+use strongroom_base::error::Code;
 use strongroom_model::config::{KmsAccessRule, KmsConfig, SlotConfig};
 use strongroom_protocol::admin::report::{CommandResult, Failure, Output, failure};
 use strongroom_server::listeners::build_runtime;
@@ -78,11 +78,13 @@ fn log_in_accounts(
         let account = XksAccount::new(host, slot.id, user, password, allowed.to_vec())?;
         let password = account.password()?;
         account.log_in(&password).map_err(|error| {
-            let failure = failure!("{} cannot log in: {}.", account.user, error.meaning());
-            let failure = failure.hint(error.remedy());
-            // For a wrong password, use the exit code that stops systemd from restarting the service. Repeated attempts
-            // would lock the user out.
-            if error == Error::PinIncorrect { failure.code(EXIT_NO_RESTART) } else { failure }
+            error.explain(|code| {
+                let failure = failure!("{} cannot log in: {}.", account.user, code.meaning());
+                let failure = failure.hint(code.remedy());
+                // For a wrong password, use the exit code that stops systemd from restarting the service. Repeated attempts
+                // would lock the user out.
+                if code == Code::PinIncorrect { failure.code(EXIT_NO_RESTART) } else { failure }
+            })
         })?;
         accounts.push(account);
     }

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Error, without_error_logging};
+use strongroom_base::error::Error;
 use strongroom_managed::daemon::{Daemon, FailureCallback, host_connection_hook};
 use strongroom_model::config::Config;
 use strongroom_protocol::admin::report::{CommandResult, Failure, Output, failure};
@@ -107,7 +107,7 @@ fn resolve_client_uids(config: &Config) -> Result<Vec<u32>, Failure> {
 fn start_stale(config: &Config) {
     let paths = || config.slots.iter().map(|slot| slot.path.as_path());
     for path in paths() {
-        if let Err(error) = revoke_lease(path) {
+        if let Err(error) = revoke_lease(path).inspect_err(Error::log) {
             log::warn!(
                 "cannot tell other processes that {} starts stale: {}",
                 path.display(),
@@ -127,7 +127,7 @@ fn start_stale(config: &Config) {
 fn open_tokens(server: &'static Server) {
     for token in server.tokens() {
         let path = token.path().display();
-        match token.file_exists().then(|| token.check_ready()) {
+        match token.file_exists().then(|| token.check_ready().inspect_err(Error::log)) {
             None => log::warn!("there is no token yet at {path}"),
             Some(Err(error)) => log::warn!("the token {path} cannot be used: {error}"),
             Some(Ok(())) if token.config().cluster.is_some() => migrate_log_in_background(token),
@@ -182,7 +182,7 @@ fn spawn_listener(
 /// Leaves each token file complete by itself. The tokens are never closed, because other threads use them until the end.
 pub(crate) fn checkpoint_before_exit(tokens: &[Token]) {
     for token in tokens.iter().filter(|token| token.is_file_open()) {
-        let _ = without_error_logging(|| token.store()).inspect(|store| store.checkpoint_before_exit());
+        let _ = token.store().inspect(|store| store.checkpoint_before_exit());
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime};
+use strongroom_base::error::Code;
 use strongroom_base::text::log_message;
 use strongroom_base::time::clamp_to_printable_time;
 use strongroom_base::warning::print_stderr;
@@ -104,10 +105,9 @@ fn report_suppressed_loop() {
 /// Returns the rate-limit key of a log record: its PKCS#11 error name or source location, plus the client that caused
 /// it. A client cannot influence the key, so it cannot evade the limit by changing its process or program name.
 fn rate_limit_key(record: &log::Record<'_>) -> String {
-    let text = record.args().to_string();
-    let what = match text.split_once(": ") {
-        Some((error, _)) if record.target() == "strongroom_base::error" => error.to_owned(),
-        _ => format!("messages of {}:{}", record.target(), record.line().unwrap_or(0)),
+    let what = match Code::of_log_record(record) {
+        Some(code) => code.name().to_owned(),
+        None => format!("messages of {}:{}", record.target(), record.line().unwrap_or(0)),
     };
     match AuditProcess::client() {
         Some(AuditProcess { client: Some(client), .. }) => format!("{what}, caused by client {client}"),

@@ -88,7 +88,7 @@ impl Daemon {
                 .hint("run `strongroom doctor` on this host.")
         };
         let (token_failed, io_failed) =
-            (|error: Error| failed(&error.meaning()), |error: io::Error| failed(&error));
+            (|error: Error| failed(&error.meaning()).caused_by(error), |error: io::Error| failed(&error));
         let Some(member) = find_member_id(token).map_err(token_failed)? else { return Ok(None) };
         let lock = AgentLock::try_acquire(&slot.path).map_err(token_failed)?;
         let lock = Arc::new(lock.ok_or_else(|| build_lock_problem(slot))?);
@@ -192,9 +192,14 @@ impl DaemonState {
 
     /// Returns the view without asking etcd. It counts as having a quorum while replication is connected.
     pub fn view(&self) -> ClusterView {
-        let own =
-            self.token.members().unwrap_or_default().into_iter().find(|member| member.id == self.member);
-        let addresses = self.token.published_addresses().unwrap_or_default();
+        let own = self
+            .token
+            .members()
+            .inspect_err(Error::log)
+            .unwrap_or_default()
+            .into_iter()
+            .find(|member| member.id == self.member);
+        let addresses = self.token.published_addresses().inspect_err(Error::log).unwrap_or_default();
         let mut addresses = addresses.into_iter().map(|published| published.signed);
         let address = addresses.find(|signed| own.as_ref().is_some_and(|own| own.signing_key == signed.host));
         let this_host = HostView {
@@ -312,6 +317,7 @@ impl AgentThread {
         let thread = std::thread::Builder::new().name("strongroom-sync".into()).spawn(move || {
             let _guard = guard;
             while let Err(error) = run_with_lock(&token, &config, &hooks, &lock) {
+                error.log();
                 hooks.metrics.lock().connected = false;
                 if token.was_removed_from_cluster() == Ok(true) {
                     return log::warn!(

@@ -65,7 +65,7 @@ pub fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failur
             .hint("restart the service with the installed version, or run the command as the service's account."),
         ConnectError::Refused(error) if *error == Error::SlotIdInvalid => {
             failure!("The service {address} has no slot {}.", slot.service_slot)
-                .hint("correct service_slot in the configuration.")
+                .caused_by(error.clone()).hint("correct service_slot in the configuration.")
         }
         ConnectError::Refused(error) => error.clone().into(),
     }

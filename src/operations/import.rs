@@ -17,11 +17,9 @@ use crate::key::template;
 use crate::parameters::Bytes;
 use cryptoki_sys::*;
 use renewal::{FinishedRotation, Renewal};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Cause, Error};
 use strongroom_base::format::format_names;
 use strongroom_base::hint::hint;
-use strongroom_base::notices::has_logged;
-use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_crypto::pkcs8::PrivateKey;
@@ -358,7 +356,7 @@ fn already_exists_error(label: &str) -> Failure {
 
 /// Converts an error from creating the imported objects, and adds advice if the token rejected a weak RSA key.
 fn map_object_creation_error(error: Error) -> ImportError {
-    if !has_logged(|message| ReleasedPhrase::WeakRsaKey.is_stated_by(message)) {
+    if !error.is(Cause::WeakRsaKey) {
         return error.into();
     }
     let option = AllowSwitch::WeakRsaKeys.name();
@@ -366,7 +364,7 @@ fn map_object_creation_error(error: Error) -> ImportError {
         "generate a new key; or set `{option} = true` in the token's [slot.allow], and import it again.",
         option
     );
-    Failure::new("The RSA key is weak; nothing was imported.").hint(next).into()
+    Failure::new("The RSA key is weak; nothing was imported.").caused_by(error).hint(next).into()
 }
 
 fn certificates(items: &[KeyFileItem]) -> impl Iterator<Item = (&[u8], Option<&String>)> {

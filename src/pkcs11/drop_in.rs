@@ -37,19 +37,19 @@ pub(crate) fn adapt_token_info(info: &mut CK_TOKEN_INFO, slot: &DropInSlot) {
     }
 }
 
-/// Returns the result code of a function that has failed.
-pub(crate) fn choose_code(function: &str, error: Error) -> CK_RV {
-    match (function, error.code()) {
-        _ if !is_drop_in() => error.rv(),
+/// Returns the result of a function that has failed.
+pub(crate) fn adapt_error(function: &str, error: Error) -> Result<()> {
+    Err(match (function, error.code()) {
+        _ if !is_drop_in() => error,
         // With any other code, libp11 and p11-kit stop listing, and so lose the neighbouring tokens too.
-        ("C_GetTokenInfo", Code::DeviceError) => CKR_TOKEN_NOT_RECOGNIZED,
-        ("C_Logout", Code::UserNotLoggedIn) => CKR_OK,
-        ("C_SetPIN", Code::UserPinNotInitialized) => CKR_PIN_INCORRECT,
+        ("C_GetTokenInfo", Code::DeviceError) => error.recode(Code::TokenNotRecognized),
+        ("C_Logout", Code::UserNotLoggedIn) => return Ok(()),
+        ("C_SetPIN", Code::UserPinNotInitialized) => error.recode(Code::PinIncorrect),
         ("C_DeriveKey", Code::DataLenRange) => {
-            Error::FunctionFailed.because("the derived value is shorter than the key").rv()
+            error.recode(Code::FunctionFailed).because("the derived value is shorter than the key")
         }
-        _ => error.rv(),
-    }
+        _ => error,
+    })
 }
 
 pub(crate) fn adapt_template(mut template: Template) -> Template {

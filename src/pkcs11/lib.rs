@@ -14,6 +14,7 @@ mod drop_in;
 mod fork;
 mod general;
 mod keys;
+mod last_error;
 mod memory;
 mod messages;
 mod objects;
@@ -31,7 +32,7 @@ use cryptoki_sys::{CK_RV, CK_SESSION_HANDLE, CKR_GENERAL_ERROR, CKR_OK};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
-use strongroom_base::error::{Cause, Error, Result};
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::guarded::heap;
 use strongroom_model::config;
 use strongroom_protocol::function::{Class, Function};
@@ -40,6 +41,7 @@ use strongroom_store::{with_one_busy_timeout, with_one_descriptor_check};
 
 pub use attributes::limit_attribute_buffer;
 pub use general::{C_Finalize, C_Initialize, MANUFACTURER};
+pub use last_error::call_with_error;
 pub use tables::{C_GetFunctionList, C_GetInterface, C_GetInterfaceList, LIST_2_40, LIST_3_2};
 pub use tokens::enabled_mechanisms;
 
@@ -47,13 +49,7 @@ pub use tokens::enabled_mechanisms;
 fn catch_to_rv(name: &str, f: impl FnOnce() -> Result<()>) -> CK_RV {
     match catch_unwind(AssertUnwindSafe(f)) {
         Ok(Ok(())) => CKR_OK,
-        Ok(Err(error)) => {
-            log::debug!("{name}: {}", error.name());
-            if error.is(Cause::KeyClosed) && remote::is_serving_client() {
-                return remote::ServedCall::KEY_CLOSED;
-            }
-            drop_in::choose_code(name, error)
-        }
+        Ok(Err(error)) => report_error(name, error),
         Err(panic) => {
             // The panic's value is not dropped: its destructor could panic again.
             std::mem::forget(panic);
@@ -61,6 +57,20 @@ fn catch_to_rv(name: &str, f: impl FnOnce() -> Result<()>) -> CK_RV {
             CKR_GENERAL_ERROR
         }
     }
+}
+
+/// Logs the error with which a C function ends, and returns its return value.
+#[cold]
+fn report_error(name: &str, error: Error) -> CK_RV {
+    log::debug!("{name}: {}", error.name());
+    let Err(error) = drop_in::adapt_error(name, error) else { return CKR_OK };
+    let code = error.rv();
+    // A dry run only records the arguments of a call that a service will execute, and refuse with the same reasons.
+    if !remote::is_recording() {
+        error.log();
+        last_error::leave(error);
+    }
+    code
 }
 
 /// The functions that are still allowed when memory is low. They free memory, and need almost none themselves.
@@ -92,8 +102,8 @@ fn call_with_library(
         match (f(library), session) {
             // Report an invalid session in preference to other errors, except while a call to a remote slot is run
             // locally to record its arguments. That recording run never has a local session.
-            (Err(_), Some(session)) if !library.has_session(session) && !remote::is_recording() => {
-                Err(Error::SessionHandleInvalid)
+            (Err(error), Some(session)) if !library.has_session(session) && !remote::is_recording() => {
+                Err(Error::SessionHandleInvalid.after(error))
             }
             (result, _) => result,
         }

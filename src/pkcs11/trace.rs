@@ -9,13 +9,14 @@
 
 use super::memory::read;
 use super::{catch_to_rv, trace_format};
+use crate::last_error;
 use cryptoki_sys::*;
 use std::any::TypeId;
 use std::cell::RefCell;
 use std::fmt::Write;
 use std::mem::ManuallyDrop;
 use std::time::Instant;
-use strongroom_base::error::{Code, Reasons, with_reasons};
+use strongroom_base::error::{Code, Error, Reason, printable};
 use strongroom_base::time::since_epoch;
 use strongroom_session::tracer;
 
@@ -148,24 +149,25 @@ pub(crate) fn traced(
         return None;
     }
     let start = Instant::now();
-    let (code, reasons) = with_reasons(reenter);
+    let (code, error) = last_error::call_with_error(reenter);
     let micros = start.elapsed().as_micros();
     let notes = TRACE_ANNOTATIONS.with(|notes| notes.borrow_mut().take()).unwrap_or_default();
     catch_to_rv("call trace", || {
-        let code = crate::remote::ServedCall::of(code).code;
-        tracer::write(&format_line(name, arguments, &notes, code, &reasons, micros));
+        let reasons = error.as_ref().map_or(&[][..], Error::reasons);
+        tracer::write(&format_line(name, arguments, &notes, code, reasons, micros));
         Ok(())
     });
+    error.into_iter().for_each(last_error::leave);
     Some(code)
 }
 
-/// Formats a call's trace line. `reasons` are the logged causes of its error.
+/// Formats a call's trace line. `reasons` are those of its error.
 fn format_line(
     name: &str,
     arguments: &[TracedArgument],
     notes: &[TraceAnnotation],
     code: CK_RV,
-    reasons: &Reasons,
+    reasons: &[Reason],
     micros: u128,
 ) -> String {
     let since = since_epoch();
@@ -182,7 +184,7 @@ fn format_line(
         None => write!(text, ") = {code:#x}"),
     };
     if code != CKR_OK && !reasons.is_empty() {
-        let reasons: Vec<_> = reasons.iter().map(|(_, reason)| &**reason).collect();
+        let reasons: Vec<_> = reasons.iter().map(|reason| printable(reason.text())).collect();
         let _ = write!(text, " ({})", reasons.join("; "));
     }
     for argument in arguments {

@@ -19,6 +19,7 @@ pub mod directory;
 pub mod enrolment;
 pub mod native;
 pub mod notice;
+pub mod reasons;
 pub mod receive_buffer;
 pub mod trust;
 

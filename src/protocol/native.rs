@@ -7,8 +7,7 @@ use cryptoki_sys::CK_RV;
 use std::borrow::Cow;
 use std::io::{self, Read};
 use strongroom_base::AllocationCheck;
-use strongroom_base::error::{Code, Error, Result};
-use strongroom_base::released_words::ReleasedPhrase;
+use strongroom_base::error::{Error, Result};
 
 /// The version byte of this protocol. p11-kit's protocol uses much lower values.
 pub const VERSION: u8 = 0x81;
@@ -16,12 +15,6 @@ pub const VERSION: u8 = 0x81;
 /// The version bytes reserved for future versions of this protocol, which will use the same handshake. The range skips
 /// 0x82, which selects the administration protocol.
 const FUTURE_VERSIONS: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
-
-/// Returns whether this reason says that a key is not open at the host that gave it. `is_flagged` is the response's field
-/// for that, which hosts of release 0.4.0 lack.
-pub fn is_closed_key_reason(is_flagged: bool, code: Code, reason: &str) -> bool {
-    code == Code::KeyFunctionNotPermitted && (is_flagged || ReleasedPhrase::ClosedKey.is_stated_by(reason))
-}
 
 /// The first byte of a request to log a user out of all programs. The user's name follows. The response is the number
 /// of logins ended, in decimal.
@@ -221,7 +214,7 @@ impl MessageWriter {
     }
 
     /// Writes the response to a call that was not executed. Returns its error code.
-    pub fn write_error(&mut self, error: Error) -> CK_RV {
+    pub fn write_error(&mut self, error: &Error) -> CK_RV {
         let code: CK_RV = error.rv();
         self.word(code as u64);
         self.count(0);

@@ -4,8 +4,9 @@
 //! if the request asks for it, and older services never do.
 
 use crate::function::OperationSet;
-use crate::native::{MessageReader, MessageWriter, is_closed_key_reason};
+use crate::native::{MessageReader, MessageWriter};
 use crate::prefetch;
+use crate::reasons::rebuild_error;
 use cryptoki_sys::CK_RV;
 use strongroom_base::error::{Code, Error, Result};
 
@@ -17,7 +18,7 @@ const TRAILER_TAG_MECHANISMS: usize = 5;
 const TRAILER_TAG_SIGNATURE_LENGTH: usize = 6;
 const TRAILER_TAG_CLOSED_KEY: usize = 7;
 
-/// The maximum length of a reason that is logged, in bytes.
+/// The maximum length of a reason that is kept, in bytes.
 const MAX_REASON_LENGTH: usize = 1024;
 
 /// A response that was checked to be well-formed.
@@ -121,27 +122,15 @@ impl<'a> Response<'a> {
         MessageReader(self.output_at(address)?).word().ok()
     }
 
-    /// Returns the reason for the error, if it is that a key is not open at this host.
-    pub fn closed_key_reason(&self) -> Option<String> {
-        let Trailer { reasons, is_key_closed, .. } = self.trailer.as_ref()?;
-        let (_, reason) =
-            reasons.iter().find(|(error, reason)| is_closed_key_reason(*is_key_closed, *error, reason))?;
-        Some(reason[..reason.floor_char_boundary(MAX_REASON_LENGTH)].to_owned())
-    }
-
-    /// Logs the service's reasons for an error, and adds them to the call trace. That a key is closed is left out,
-    /// because it may be open at another host.
-    pub fn log_reasons(&self) {
-        /// The maximum number of error reasons that are logged per response, so that a service cannot flood the
-        /// program's log.
+    /// Returns the error of a response that has failed, with the service's reasons.
+    pub fn error(&self) -> Error {
+        /// The maximum number of reasons that are kept, so that a service cannot flood the program's log.
         const MAX_REASONS: usize = 8;
-        let Some(Trailer { reasons, is_key_closed, .. }) = &self.trailer else { return };
+        let Some(Trailer { reasons, is_key_closed, .. }) = &self.trailer else { return Error::of(self.code) };
         let reasons = reasons.iter().take(MAX_REASONS);
-        for (error, reason) in
-            reasons.filter(|(error, reason)| !is_closed_key_reason(*is_key_closed, *error, reason))
-        {
-            error.log_cause(&reason[..reason.floor_char_boundary(MAX_REASON_LENGTH)]);
-        }
+        let shortened =
+            reasons.map(|(code, text)| (*code, &text[..text.floor_char_boundary(MAX_REASON_LENGTH)]));
+        rebuild_error(Code::of(self.code), *is_key_closed, shortened)
     }
 }
 

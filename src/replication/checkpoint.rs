@@ -9,7 +9,6 @@ use super::etcd_client::EtcdClient;
 use super::replica::Replica;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use strongroom_base::error::without_error_logging;
 use strongroom_base::format::hex;
 use strongroom_model::Id;
 
@@ -54,7 +53,7 @@ impl Replica<'_> {
         let is_reencrypting = store.ring().epochs.len() > 1;
         let limit =
             if is_reencrypting { MAX_ROLLED_BACK_WHILE_REENCRYPTING } else { MAX_ROLLED_BACK_RECORDS };
-        let snapshot = without_error_logging(|| store.digest_without(&changed, limit));
+        let snapshot = store.digest_without(&changed, limit);
         let mut snapshot = snapshot.ok()??;
         for headers in snapshot.removed_records().to_vec().chunks(READ_BATCH_RECORDS) {
             let keys = headers.iter().map(|header| self.member.etcd_keys.key_for_header(header)).collect();

@@ -13,7 +13,7 @@ use super::{block_on, status};
 use crate::error::ReplicationResult;
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_store::merge::{MergeOutcome, resolve_conflict};
@@ -116,7 +116,7 @@ async fn compare_all_records(
     }
     for id in membership.store.all_ids()?.into_iter().filter(|id| !seen.contains(id)) {
         compared += 1;
-        let etcd_key = match membership.store.full_record(id) {
+        let etcd_key = match membership.store.full_record(id).inspect_err(Error::log) {
             Ok(Some(whole)) => membership.etcd_keys.key_for_record(&whole),
             Ok(None) => continue,
             Err(_) => membership.etcd_keys.key_for(RecordKind::Object, id),
@@ -155,7 +155,10 @@ fn compare_record(
     let named = |difference| ComparisonFinding::of(id.to_string(), etcd_key, difference);
     let local = match membership.store.full_record(id) {
         Ok(local) => local,
-        Err(error) => return Ok(Some(named(RecordDifference::Damaged(error.meaning().to_owned())))),
+        Err(error) => {
+            error.log();
+            return Ok(Some(named(RecordDifference::Damaged(error.meaning().to_owned()))));
+        }
     };
     let versions = |finding: ComparisonFinding, remote: Option<&RecordRow>| ComparisonFinding {
         kind: remote.or(local.as_ref()).map(|whole| whole.record.header.kind),

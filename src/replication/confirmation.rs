@@ -9,7 +9,7 @@ use super::host_status::HostStatus;
 use super::membership::Membership;
 use super::restore_detection::EtcdWitness;
 use std::time::{Duration, Instant};
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_store::OutboxPriority;
@@ -81,8 +81,10 @@ async fn await_own_changes(own: &Membership<'_>) -> Result<Option<i64>> {
 /// Returns whether the member with this status has read up to `revision`, has accepted this host's records, and knows
 /// of every member's removal.
 fn confirms(own: &Membership<'_>, status: &HostStatus, revision: i64) -> bool {
-    let is_removed =
-        |id: &String| Id::parse(id.as_bytes()).is_some_and(|id| own.store.has_tombstone(id).unwrap_or(true));
+    let is_removed = |id: &String| {
+        Id::parse(id.as_bytes())
+            .is_some_and(|id| own.store.has_tombstone(id).inspect_err(Error::log).unwrap_or(true))
+    };
     // The first release publishes no list of members.
     let accepts_this_host = status.members.is_empty() || status.members.contains(&own.signer.id.to_string());
     status.revision >= revision && accepts_this_host && !status.members.iter().any(is_removed)

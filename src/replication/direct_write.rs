@@ -100,7 +100,9 @@ impl PendingWrite for DelegatedWrite<'_> {
             if outcome != ReplicationOutcome::Pending || Instant::now() >= until {
                 return Ok(outcome);
             }
-            match with_enough_stack(|| DirectWrite::begin(self.token, self.cluster, until)) {
+            match with_enough_stack(|| DirectWrite::begin(self.token, self.cluster, until))
+                .inspect_err(ReplicationError::log)
+            {
                 Ok(Some(mut direct)) => return direct.await_outcome(store, changed, until),
                 // Another process has started replicating, or etcd is unreachable. The change stays queued, so wait and
                 // check again.

@@ -10,7 +10,7 @@ use super::replica::Replica;
 use super::run::AgentHooks;
 use super::wire::EtcdKeys;
 use std::time::{Duration, Instant};
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_store::sync_lock::MemberSyncState;
@@ -65,7 +65,7 @@ impl Replica<'_> {
             return;
         }
         let progress = &mut self.etcd.directory;
-        progress.is_signed = self.member.token.sign_member_list().is_ok();
+        progress.is_signed = self.member.token.sign_member_list().inspect_err(Error::log).is_ok();
         progress.failed_at = (!progress.is_signed).then(Instant::now);
     }
 
@@ -78,7 +78,7 @@ impl Replica<'_> {
                 || peers
                     .any(|peer| peer.id == member.id.to_string() && peer.standing != MemberSyncState::Unheard)
         };
-        let members = self.member.token.members().unwrap_or_default();
+        let members = self.member.token.members().inspect_err(Error::log).unwrap_or_default();
         2 * members.iter().filter(has_started).count() > members.len()
     }
 
@@ -95,7 +95,7 @@ impl Replica<'_> {
                 _ => Ok(()),
             }
         });
-        if accepted.is_ok() {
+        if accepted.inspect_err(Error::log).is_ok() {
             self.etcd.directory.leaving_revision = new().map(|kv| kv.mod_revision).max().unwrap_or(handled);
         }
     }

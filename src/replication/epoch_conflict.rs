@@ -8,7 +8,7 @@ use super::etcd_messages::KeyValue;
 use super::replica::Replica;
 use super::wire::{self, ValueRejection};
 use std::collections::BTreeSet;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_store::{ReadRecords, Store};
 
@@ -78,7 +78,14 @@ impl Replica<'_> {
             ));
         }
         let awaited = members.iter().find(|member| self.member.signers.contains_key(member))?;
-        let awaited = self.member.token.members().into_iter().flatten().find(|member| member.id == *awaited);
+        let awaited = self
+            .member
+            .token
+            .members()
+            .inspect_err(Error::log)
+            .into_iter()
+            .flatten()
+            .find(|member| member.id == *awaited);
         let name = awaited.map(|member| member.name).unwrap_or_default();
         Some(format!(
             "it is waiting for the records that {name} wrote in epoch {epoch}; only if that host is lost for good, run \

@@ -19,6 +19,15 @@ pub enum ReplicationError {
     WrongCluster(String),
 }
 
+impl ReplicationError {
+    /// Logs the reasons of a local error, which its text omits because other members and clients read that.
+    pub fn log(&self) {
+        if let ReplicationError::Local(error) = self {
+            error.log();
+        }
+    }
+}
+
 impl std::fmt::Display for ReplicationError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {

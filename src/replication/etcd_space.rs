@@ -9,6 +9,7 @@ use super::etcd_layout::{EtcdLayout, QUOTA_BYTES, connect_socket};
 use super::replica::Replica;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use strongroom_base::error::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// The bytes in use, history included, from which etcd is full.
@@ -100,7 +101,7 @@ impl EtcdSpace {
         let capacity = self.capacity();
         self.largest_owner.take_if(|(_, found)| found.elapsed() > LARGEST_OWNER_LIFETIME);
         let (owner, _) = self.largest_owner.get_or_insert_with(|| {
-            let owner = host.member.token.find_largest_owner().ok().flatten();
+            let owner = host.member.token.find_largest_owner().inspect_err(Error::log).ok().flatten();
             let clause = owner.map(|(name, percent)| {
                 format!("; the largest owner is {name}, with about {percent}% of the objects' bytes")
             });

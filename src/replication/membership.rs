@@ -37,8 +37,12 @@ impl<'a> Membership<'a> {
     /// Returns whether the token file still has the identity that was loaded. It does not if the token was recreated,
     /// or has left the cluster.
     pub(crate) fn is_valid(&self) -> bool {
-        self.store.still_holds_opened_token().unwrap_or(false)
-            && self.store.member_id().is_ok_and(|member| member == Some(self.signer.id))
+        self.store.still_holds_opened_token().inspect_err(Error::log).unwrap_or(false)
+            && self
+                .store
+                .member_id()
+                .inspect_err(Error::log)
+                .is_ok_and(|member| member == Some(self.signer.id))
     }
 
     /// Runs a write transaction for replication. Such a transaction stores records received from other members, or

@@ -12,7 +12,7 @@ use super::etcd_client::EtcdChange;
 use super::etcd_messages::KeyValue;
 use super::replica::Replica;
 use super::wire::{self, ValueRejection};
-use strongroom_base::error::{Result, printable};
+use strongroom_base::error::{Error, Result, printable};
 use strongroom_model::Id;
 use strongroom_store::merge::{MergeOutcome, resolve_conflict, resolve_conflict_with_unreplicated};
 use strongroom_store::{OutboxPriority, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
@@ -217,7 +217,7 @@ impl Replica<'_> {
             self.report.condition.last_error = printable(&what);
             return;
         }
-        let members = self.member.token.members().unwrap_or_default();
+        let members = self.member.token.members().inspect_err(Error::log).unwrap_or_default();
         let named = members.iter().find(|member| signer == Some(&member.id.0[..]));
         let by = named.map(|member| format!("; it names {} as its author", member.name)).unwrap_or_default();
         self.report.warn(what + &by);
@@ -259,7 +259,10 @@ impl Replica<'_> {
         let Some(member) = member else { return };
         // Do not trust a member that has been removed, even if its old member record reappears in etcd through a
         // replay.
-        if !matches!(self.member.store.has_tombstone(member.record.header.id), Ok(false)) {
+        if !matches!(
+            self.member.store.has_tombstone(member.record.header.id).inspect_err(Error::log),
+            Ok(false)
+        ) {
             return;
         }
         let Some(member) = Member::from_record(&*self.member.store, &member.record) else {
@@ -345,8 +348,9 @@ fn merge_record(
         }
         MergeOutcome::KindMismatch => Ok(false),
         MergeOutcome::TakeRemote => {
-            if let Some(local) =
-                local.as_ref().filter(|_| change.is_awaiting_replication(id).unwrap_or(false))
+            if let Some(local) = local
+                .as_ref()
+                .filter(|_| change.is_awaiting_replication(id).inspect_err(Error::log).unwrap_or(false))
             {
                 change.record_lost_conflict(id, local.record.header.version)?;
                 let note = PendingAuditEntry::of(Event::Overruled)

@@ -216,8 +216,14 @@ pub(crate) async fn replicate(
         );
         let is_etcd_error = matches!(ended, ReplicationError::Etcd(_));
         let reason = match ended {
-            ReplicationError::Local(error) if error == Error::DeviceMemory => DISK_FULL_ERROR.to_owned(),
-            ReplicationError::Local(error) if state.host.member.is_valid() => error.meaning().to_owned(),
+            ReplicationError::Local(error) if error == Error::DeviceMemory => {
+                error.log();
+                DISK_FULL_ERROR.to_owned()
+            }
+            ReplicationError::Local(error) if state.host.member.is_valid() => {
+                error.log();
+                error.meaning().to_owned()
+            }
             // The token file was recreated, or now belongs to another cluster.
             ReplicationError::Local(error) => return Err(error),
             stop => stop.to_string(),
@@ -242,7 +248,7 @@ pub(crate) async fn replicate(
         report.condition.last_error = reason;
         // Ignore a failure to write the status file, which happens when the disk is full. The loop continues, and
         // recovers when there is space.
-        let _ = state.sync_lock.publish_status(&report.condition);
+        let _ = state.sync_lock.publish_status(&report.condition).inspect_err(Error::log);
         agent.on_state_change(false, &report.condition.last_error);
         if state.host.etcd.removed {
             tokio::select! {
@@ -436,7 +442,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         if doubt.is_some() != condition.doubt.is_some() {
             self.doubt_changed_at = boot_clock();
             // If this fails, other processes learn of the doubt from the status.
-            let _ = revoke_lease(self.host.member.token.path());
+            let _ = revoke_lease(self.host.member.token.path()).inspect_err(Error::log);
         }
         condition.doubt = doubt;
     }
@@ -544,7 +550,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
             condition.reading = Some((done, all));
             // Ignore a failure to publish the progress. The status is published again after catching up, and a lasting
             // error is returned from there.
-            let _ = sync_lock.publish_status(&condition);
+            let _ = sync_lock.publish_status(&condition).inspect_err(Error::log);
             agent.on_progress(done, all);
         };
         let began = boot_clock();

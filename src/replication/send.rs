@@ -9,7 +9,7 @@ use super::wire::{self, ValueRejection};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_store::merge::{MergeOutcome, resolve_conflict_with_unreplicated};
 use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow};
@@ -124,7 +124,9 @@ impl Replica<'_> {
 
     fn pending_records(&mut self, in_flight: &[RecordRow]) -> Result<Vec<RecordRow>> {
         // etcd may accept a later version, such as the tombstone of a record that was too large.
-        self.etcd.unsendable.retain(|id, tried| self.member.store.header(*id) == Ok(Some(*tried)));
+        self.etcd
+            .unsendable
+            .retain(|id, tried| self.member.store.header(*id).inspect_err(Error::log) == Ok(Some(*tried)));
         let mut bytes = 0;
         let in_flight: HashSet<Id> = in_flight.iter().map(|row| row.record.header.id).collect();
         let waits = |id| !in_flight.contains(&id) && !self.etcd.unsendable.contains_key(&id);

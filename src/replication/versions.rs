@@ -3,7 +3,7 @@
 use super::etcd_messages::KeyValue;
 use super::host_status::HostStatus;
 use super::membership::Membership;
-use strongroom_base::error::{Result, without_error_logging};
+use strongroom_base::error::Result;
 use strongroom_token::Token;
 use strongroom_token::replica::feature_levels::{self, FeatureLevels, REVOCATION_LEVEL};
 pub use strongroom_token::replica::feature_levels::{FEATURE_LEVEL, MembersBelowLevel};
@@ -17,7 +17,7 @@ pub fn outdated(token: &Token) -> Result<MembersBelowLevel> {
 /// Stores the feature levels from the members' statuses in the token file, if they have changed. Failures such as a
 /// full disk are ignored, because they must not stop replication. The next call retries.
 pub(crate) fn cache_feature_levels(own: &Membership<'_>, statuses: &[KeyValue]) {
-    let _ = without_error_logging(|| {
+    let cache = || {
         let (before, mut levels) = (feature_levels::load_cached(&*own.store)?, FeatureLevels::new());
         for member in own.signers.keys().filter(|member| **member != own.signer.id) {
             let id = member.to_string();
@@ -31,7 +31,8 @@ pub(crate) fn cache_feature_levels(own: &Membership<'_>, statuses: &[KeyValue]) 
             return Ok(());
         }
         own.write(|change| feature_levels::save_cached(change, &levels))
-    });
+    };
+    let _ = cache();
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use super::etcd_client::EtcdChange;
 pub(crate) use super::rejection::ValueRejection;
 use std::collections::BTreeMap;
 use std::thread::Builder;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_base::format::length_prefix;
 use strongroom_crypto::Secret;
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey, Signed, verify_all};
@@ -272,7 +272,7 @@ fn verify_and_decrypt_with_batch_result(
             || PublicKey::new(public).and_then(|public| public.verify(&statement, signature)).is_ok()
     };
     let public = signers.get(&signer);
-    if public.is_none() && store.has_tombstone(signer).unwrap_or(false) {
+    if public.is_none() && store.has_tombstone(signer).inspect_err(Error::log).unwrap_or(false) {
         return Err(ValueRejection::RemovedSigner(signer));
     }
     // Another thread may add an epoch after the decryption has failed.

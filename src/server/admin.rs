@@ -11,14 +11,14 @@ use crate::callers::Caller;
 use crate::counters::ConnectionCounters;
 use crate::gate::{GatedRequest, RequestGate, Verdict};
 use crate::quota::AccountQuota;
-use crate::reasons::is_caused_by_caller_input;
+use crate::reasons::filter_for_typed_call;
 use cryptoki_sys::{CKR_ARGUMENTS_BAD, CKR_OK};
 use std::io::{self, ErrorKind, Write};
 use std::time::Duration;
 use strongroom_base::codec::{
     DecodeError, DecodeLimits, DecodeResult as Outcome, Field, Fields, Reader, Writer,
 };
-use strongroom_base::error::{Cause, Code, Error, Result, with_reasons};
+use strongroom_base::error::{Cause, Code, Error, Result};
 use strongroom_client::transport::stream::Stream;
 use strongroom_crypto::guarded::heap;
 use strongroom_protocol::admin::envelope::ADMINISTRATIVE_CALLS;
@@ -60,7 +60,7 @@ pub(crate) fn serve(
     gate: &RequestGate,
     max_length: usize,
 ) -> io::Result<()> {
-    let to_io_error = |error: Error| io::Error::other(error.name());
+    let to_io_error = |error: Error| io::Error::other(error.to_line());
     let application = caller.application(host).map_err(to_io_error)?;
     application.initialize().map_err(to_io_error)?;
     stream.write_all(&[ADMIN_PROTOCOL_BYTE])?;
@@ -162,7 +162,7 @@ impl ServedConnection<'_> {
     /// if the request was too long, which produces an error response. Fails only for a malformed request, after which
     /// the connection is closed.
     fn build_response(&mut self, message: Result<&[u8]>, chunks: ChunkWriter<'_>) -> io::Result<Vec<u8>> {
-        let (reply, reasons) = with_reasons(|| self.handle_request(message, chunks));
+        let reply = self.handle_request(message, chunks);
         let (mut response, notice) = (Writer::with_prefix(frame::begin()), self.notice.take());
         let notice = notice.map(|notice| notice.encode());
         let mut write = |fields: &[(&str, &dyn Field)]| match &notice {
@@ -172,10 +172,9 @@ impl ServedConnection<'_> {
         match reply {
             Ok(RequestOutcome::Executed(Ok(value))) => write(&[("value", &*value)]),
             Ok(RequestOutcome::Executed(Err(error))) => {
-                let logged_in =
-                    || matches!(self.session.as_ref().map(LocalSession::current_login), Some(Ok(Some(_))));
-                let reasons =
-                    if is_caused_by_caller_input(error.code()) && logged_in() { reasons } else { Vec::new() };
+                error.log();
+                let login = self.session.as_ref().map(LocalSession::current_login);
+                let reasons = filter_for_typed_call(&error, matches!(login, Some(Ok(Some(_)))));
                 let code = error.code();
                 match error.is(Cause::KeyClosed) {
                     true => write(&[("error", &code), ("reasons", &reasons), ("closed", &true)]),

@@ -10,11 +10,15 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
+use strongroom_base::error::Error;
 use strongroom_client::transport::stream::Stream;
 use strongroom_store::sync_time::boot_clock;
 use strongroom_token::audit::AuditProcess;
 
 pub const CONTROL_REQUEST_BYTE: u8 = 0xfd;
+
+/// The `log` target of lines that the report of an administrative request would only repeat.
+pub const SERVICE_LOG_ONLY: &str = "strongroom::service";
 
 /// How long an orderly stop waits for running operations at most.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -120,8 +124,8 @@ impl Server {
         let Some(command) = ControlCommand::from_byte(command[0]) else { return Ok(()) };
         let state = self.control(command, process);
         for token in self.tokens().iter().filter(|token| command != ControlCommand::Show && token.is_open()) {
-            // A host with a full disk must still be drained. The error has been logged.
-            let _ = token.audit_drain_at_socket(command == ControlCommand::Drain);
+            // A host with a full disk must still be drained.
+            let _ = token.audit_drain_at_socket(command == ControlCommand::Drain).inspect_err(Error::log);
         }
         stream.write_all(&serde_json::to_vec(&state)?)
     }
@@ -129,8 +133,12 @@ impl Server {
     /// Executes a command for `process`, whose right to it has been checked, and returns the state afterwards.
     pub fn control(&self, command: ControlCommand, process: &AuditProcess) -> ServiceState {
         match command {
-            ControlCommand::Drain if self.drain.set(true) => log::warn!("{process} began a drain"),
-            ControlCommand::UndoDrain if self.drain.set(false) => log::warn!("{process} ended the drain"),
+            ControlCommand::Drain if self.drain.set(true) => {
+                log::warn!(target: SERVICE_LOG_ONLY, "{process} began a drain")
+            }
+            ControlCommand::UndoDrain if self.drain.set(false) => {
+                log::warn!(target: SERVICE_LOG_ONLY, "{process} ended the drain")
+            }
             _ => {}
         }
         ServiceState {

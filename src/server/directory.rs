@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_base::time::unix_now;
 use strongroom_client::transport::stream::Stream;
 use strongroom_model::Id;
@@ -181,10 +181,9 @@ impl Server {
                     continue;
                 }
                 // Calls report an unusable token, so this loop need not repeat it.
-                let refreshed = without_error_logging(|| {
-                    let cached = self.current_directory(publisher.token)?;
-                    publisher.publish_if_due(&cached)
-                });
+                let refreshed = self
+                    .current_directory(publisher.token)
+                    .and_then(|cached| publisher.publish_if_due(&cached));
                 if refreshed.is_err() {
                     *due = Instant::now() + RETRY_INTERVAL;
                 }
@@ -206,7 +205,7 @@ impl Server {
         }
         if self.directories.of_token(token).latest.lock().is_none() {
             // Without its digest, a member that has just started would seem standalone. Calls report an unusable token.
-            let _ = without_error_logging(|| self.current_directory(token));
+            let _ = self.current_directory(token);
         }
         for _ in 0..MAX_REQUESTS_PER_CONNECTION {
             match stream.read_exact(&mut first) {
@@ -221,7 +220,7 @@ impl Server {
             stream.read_exact(&mut number)?;
             let response = self.build_directory_response(token, u64::from_le_bytes(number));
             stream.set_time_limit(Some(IDLE_TIMEOUT))?;
-            stream.write_all(&response.map_err(|error| io::Error::other(error.name()))?)?;
+            stream.write_all(&response.map_err(|error| io::Error::other(error.to_line()))?)?;
         }
         Ok(None)
     }

@@ -46,5 +46,5 @@ pub(crate) use counters::{UsageGroup, UsageTotals};
 pub use host_state::RefusalCheck;
 pub use quota::usable_memory;
 pub(crate) use quota::{MemoryCharge, max_client_threads};
-pub use reasons::is_caused_by_caller_input;
+pub use reasons::is_shown_in_report;
 pub use server::Server;

@@ -11,6 +11,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
+use strongroom_base::error::Error;
 use strongroom_base::failure::Failure;
 use strongroom_protocol::notice::Availability;
 use strongroom_store::sync_time::boot_clock;
@@ -84,9 +85,17 @@ impl ServiceMetrics {
         let (family, mut caches) = (Family::<Labels, Gauge>::default(), self.clients.lock());
         for token in self.server.tokens().iter().filter(|token| token.file_exists()) {
             let cache = caches.entry(token.config().id).or_default();
-            let ids = cache.refresh(token).and_then(|()| token.client_ids()).unwrap_or_default();
+            let ids = cache
+                .refresh(token)
+                .and_then(|()| token.client_ids())
+                .inspect_err(Error::log)
+                .unwrap_or_default();
             let expiry = |id| {
-                let client = cache.client(token, id).ok()?.filter(|client| client.invited_until.is_none())?;
+                let client = cache
+                    .client(token, id)
+                    .inspect_err(Error::log)
+                    .ok()?
+                    .filter(|client| client.invited_until.is_none())?;
                 Some((client.valid_until?, client.name.clone()))
             };
             let mut dates: Vec<_> = ids.into_iter().filter_map(expiry).collect();

@@ -118,7 +118,7 @@ impl Applications {
         stream.read_exact(&mut name)?;
         let shared = self
             .find_or_create(host, client.caller(), &name)
-            .map_err(|error| io::Error::other(error.name()))?;
+            .map_err(|error| io::Error::other(error.to_line()))?;
         stream.write_all(&[&[VERSION][..], &shared.name].concat())?;
         client.set_library(shared.application.library());
         let mut executor = RequestExecutor::new(&shared.application, client);
@@ -185,9 +185,9 @@ fn respond(
         }
         Ok((request.name, executor.execute(&request, responses)?))
     });
-    let (name, code) = match result {
+    let (name, code) = match result.inspect_err(Error::log) {
         Ok(result) => result,
-        Err(error) if error == Error::HostMemory => ("", responses.write_error(Error::HostMemory)),
+        Err(error) if error == Error::HostMemory => ("", responses.write_error(&error)),
         Err(error) if error == Error::DeviceRemoved => return Err(ErrorKind::ConnectionReset.into()),
         Err(_) => return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request")),
     };

@@ -199,7 +199,7 @@ async fn handshake<'a>(
         }
         AnonymousRequest::Identify => {
             let mut response = Writer::with_prefix(Vec::new());
-            response.fields(&[("value", &token.id().map_err(|error| io::Error::other(error.name()))?)]);
+            response.fields(&[("value", &token.id().map_err(|error| io::Error::other(error.to_line()))?)]);
             frame::write(&mut tls, &response.finish()).await.map(|()| HandshakeOutcome::Finished)
         }
     }
@@ -253,7 +253,10 @@ fn enroll(token: &Token, code: &EnrolmentCode, key: &IdentityKey, from: IpAddr) 
                 ("addresses", &addresses),
             ]);
         }
-        Err(error) => response.fields(&[("error", &error.code())]),
+        Err(error) => {
+            error.log();
+            response.fields(&[("error", &error.code())])
+        }
     }
     response.finish()
 }
@@ -304,7 +307,9 @@ impl HandshakeVerifier {
     }
 
     fn is_revoked(&self, certificate: &[u8]) -> bool {
-        self.token.is_some_and(|token| token.is_certificate_revoked(certificate).unwrap_or(false))
+        self.token.is_some_and(|token| {
+            token.is_certificate_revoked(certificate).inspect_err(Error::log).unwrap_or(false)
+        })
     }
 
     /// Audits an attempt with a certificate that this token issued. The write runs on a blocking thread, so that other
@@ -333,7 +338,7 @@ impl HandshakeVerifier {
 
 impl ResolvesServerCert for HandshakeVerifier {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.host_key().ok().map(Arc::new)
+        self.host_key().inspect_err(Error::log).ok().map(Arc::new)
     }
 }
 
@@ -344,7 +349,8 @@ impl tls::ClientKeyPolicy for HandshakeVerifier {
 
     fn check_presented(&self, certificate: &CertificateDer<'_>) -> std::result::Result<(), rustls::Error> {
         let client = self.token.map_or(Ok(None), |token| token.client_by_certificate(certificate));
-        let client = client.map_err(|error| rustls::Error::General(error.name().into()))?;
+        let client =
+            client.inspect_err(Error::log).map_err(|error| rustls::Error::General(error.name().into()))?;
         // A former client is refused after it has proved its key, so that its certificate alone cannot cause an audit
         // entry in its name.
         let client = match client {

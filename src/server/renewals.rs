@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use strongroom_base::error::without_error_logging;
 use strongroom_base::lock::locked;
 use strongroom_model::Id;
 use strongroom_store::with_short_busy_timeout;
@@ -40,7 +39,7 @@ impl RenewalQueue {
     pub(crate) fn run(&self, token: &Token) -> ! {
         loop {
             self.renew_queued(|client, process| {
-                let renew = || without_error_logging(|| token.renew_client_in_use(client));
+                let renew = || token.renew_client_in_use(client);
                 let renew = || with_short_busy_timeout(|| AuditProcess::on_behalf_of(process, renew));
                 let _ = catch_unwind(AssertUnwindSafe(renew));
             });

@@ -6,7 +6,7 @@ use super::clients::AdmittedClient;
 use super::reasons;
 use cryptoki_sys::{CK_RV, CKR_OK};
 use std::path::PathBuf;
-use strongroom_base::error::{Error, Result, with_reasons, without_error_logging};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_crypto::guarded::heap;
 use strongroom_pkcs11::enabled_mechanisms;
 use strongroom_pkcs11::remote::{ServedCall, reply};
@@ -62,23 +62,21 @@ impl<'a> RequestExecutor<'a> {
         use Function::*;
         let pin_just_verified = std::mem::take(&mut self.pin_just_verified);
         let Some(function) = Function::from_name(request.name) else {
-            return Ok(response.write_error(Error::FunctionNotSupported));
+            return Ok(response.write_error(&Error::FunctionNotSupported));
         };
-        let ((served, created), reasons) = with_reasons(|| match function {
-            KeepLogin | RestoreLogin | RestoreObject | CatchUp => (
-                Ok(ServedCall::of(self.execute_protocol_request(
-                    function,
-                    request,
-                    pin_just_verified,
-                    response,
-                ))),
-                Vec::new(),
-            ),
+        let (served, created) = match function {
+            KeepLogin | RestoreLogin | RestoreObject | CatchUp => {
+                let error =
+                    self.execute_protocol_request(function, request, pin_just_verified, response).err();
+                error.iter().for_each(Error::log);
+                let code = error.as_ref().map_or(CKR_OK, |error| response.write_error(error));
+                (Ok(ServedCall { code, error }), Vec::new())
+            }
             _ => idempotency::with_idempotency_key(request, || {
                 self.application.run(|| reply(function, request, response))
             }),
-        });
-        let ServedCall { code, is_key_closed } = served?;
+        };
+        let ServedCall { code, error } = served?;
         self.pin_just_verified =
             code == CKR_OK && matches!(function, C_Login | C_LoginUser | C_SetPIN | C_InitPIN);
         if request.wants_trailer {
@@ -89,7 +87,9 @@ impl<'a> RequestExecutor<'a> {
                 C_SetAttributeValue => request.words[1..2].to_vec(),
                 // A PIN change may have replaced the keys that encrypt the client's copies of its private session
                 // objects, so send it new copies.
-                KeepLogin => library.private_session_objects(session).unwrap_or_default(),
+                KeepLogin => {
+                    library.private_session_objects(session).inspect_err(Error::log).unwrap_or_default()
+                }
                 _ => created,
             };
             let sealed = self.seal(session, &changed);
@@ -100,11 +100,10 @@ impl<'a> RequestExecutor<'a> {
             });
             let status =
                 function.affects_operations(&request.words).then(|| library.operation_status(session));
-            let reasons = if code == CKR_OK {
-                Vec::new()
-            } else {
-                reasons::filter_reasons_for_caller(self.client.caller(), &reasons)
-            };
+            let is_privileged = || self.client.caller().account.is_privileged();
+            let shown = error.as_ref().map(|error| reasons::filter_for_pkcs11_call(error, is_privileged()));
+            let reasons = shown.iter().flatten().map(|(code, text)| (*code, &**text)).collect();
+            let is_key_closed = error.is_some_and(|error| error.is(Cause::KeyClosed));
             let prefetch = Prefetch::gather(library, function, request);
             Trailer { status, objects: objects.collect(), reasons, is_key_closed, ..prefetch.to_trailer() }
                 .write(response);
@@ -118,18 +117,23 @@ impl<'a> RequestExecutor<'a> {
     fn seal(&self, session: u64, handles: &[u64]) -> Vec<SealedObject> {
         let seal = |&handle| {
             let unsealed = |_| Some(SealedObject { handle, is_private: false, bytes: Vec::new() });
-            self.application.library().seal_object(session, &self.scope, handle).unwrap_or_else(unsealed)
+            self.application
+                .library()
+                .seal_object(session, &self.scope, handle)
+                .inspect_err(Error::log)
+                .unwrap_or_else(unsealed)
         };
         handles.iter().filter_map(seal).collect()
     }
 
+    /// Writes the response only if the request succeeds.
     fn execute_protocol_request(
         &mut self,
         function: Function,
         request: &Request<'_>,
         pin_just_verified: bool,
         response: &mut MessageWriter,
-    ) -> CK_RV {
+    ) -> Result<()> {
         let library = self.application.library();
         let word = |index: usize| request.words.get(index).copied().unwrap_or_default();
         let input = request.first_input().unwrap_or_default();
@@ -164,11 +168,7 @@ impl<'a> RequestExecutor<'a> {
                 library.token(word(0)).and_then(|token| token.wait_for_write_tokens(input)).map(|()| None)
             }
             _ => Err(Error::FunctionNotSupported),
-        };
-        let output = match output {
-            Ok(output) => output,
-            Err(error) => return response.write_error(error),
-        };
+        }?;
         response.word(CKR_OK);
         response.count(output.iter().len() + password_version.iter().len());
         if let Some(secret) = output {
@@ -179,7 +179,7 @@ impl<'a> RequestExecutor<'a> {
             response.word(word(1));
             response.bytes(&version.to_le_bytes());
         }
-        CKR_OK
+        Ok(())
     }
 }
 
@@ -199,7 +199,7 @@ impl Prefetch {
             return Prefetch::default();
         };
         let objects = |objects| Prefetch { objects, ..Prefetch::default() };
-        let gathered = without_error_logging(|| match function {
+        let gather = || match function {
             Function::C_GetAttributeValue => {
                 // The objects are in memory twice: by themselves, and in the response.
                 heap::check_allocation(2 * MAX_BATCH_LENGTH)?;
@@ -215,8 +215,8 @@ impl Prefetch {
                 Ok(Prefetch { signature_length, ..Prefetch::default() })
             }
             _ => Ok(Prefetch::default()),
-        });
-        gathered.unwrap_or_default()
+        };
+        gather().unwrap_or_default()
     }
 
     pub(crate) fn to_trailer(&self) -> Trailer<'_> {

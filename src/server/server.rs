@@ -31,7 +31,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use strongroom_base::error::{Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::{Socket, Stream};
 use strongroom_crypto::cancellation;
@@ -66,11 +66,11 @@ struct P11KitApplication<'a>(&'a Application<'a>, &'a AdmittedClient<'a>, Cell<O
 
 impl p11_kit::RpcApplication for P11KitApplication<'_> {
     fn initialize(&self) -> CK_RV {
-        self.0.initialize().map_or_else(|error| error.rv(), |()| CKR_OK)
+        self.0.initialize().inspect_err(Error::log).map_or_else(|error| error.rv(), |()| CKR_OK)
     }
 
     fn finalize(&self) -> CK_RV {
-        self.0.finalize().map_or_else(|error| error.rv(), |()| CKR_OK)
+        self.0.finalize().inspect_err(Error::log).map_or_else(|error| error.rv(), |()| CKR_OK)
     }
 
     fn acquire_call_permit(&self) -> CallPermit<'_> {
@@ -241,7 +241,7 @@ impl Server {
         let token = self.tokens().iter().find(|token| token.config().id == enrolled.slot);
         let (token, client) = (token.ok_or(io::ErrorKind::NotFound)?, enrolled.client.clone());
         let users = token.allowed_user_names(&client);
-        let users = users.map_err(|error| io::Error::other(error.name()))?;
+        let users = users.map_err(|error| io::Error::other(error.to_line()))?;
         let names_officer = token.has_officer_among(&users);
         let caller = Caller::remote(enrolled, users, from);
         let renewals = &self.renewals[&token.config().id];
@@ -318,7 +318,7 @@ impl Server {
         max_length: usize,
     ) -> io::Result<()> {
         let application = admitted.caller().application(self.host);
-        let application = application.map_err(|error| io::Error::other(error.name()))?;
+        let application = application.map_err(|error| io::Error::other(error.to_line()))?;
         admitted.set_library(application.library());
         let adapter = P11KitApplication(&application, admitted, Cell::new(None));
         application.run(|| p11_kit::serve(socket, &adapter, max_length))
@@ -338,6 +338,7 @@ impl Server {
         let response = self
             .host
             .log_out(None, &name)
+            .inspect_err(Error::log)
             .map_or_else(|error| error.name().to_owned(), |count| count.to_string());
         stream.set_time_limit(Some(FIRST_BYTE_TIMEOUT))?;
         stream.write_all(response.as_bytes())
@@ -350,11 +351,11 @@ impl Server {
         loop {
             // Ignore errors: a token that cannot be read now is checked again at the next poll.
             for (token, cache) in &mut caches {
-                let _ = self.disconnect_revoked_clients(token, cache);
+                let _ = self.disconnect_revoked_clients(token, cache).inspect_err(Error::log);
                 // Ends the logins of users who were locked or logged out, also in programs that are idle, and purges
                 // deleted data from the WAL.
                 if token.is_file_open() {
-                    let _ = without_error_logging(|| token.check_ready());
+                    let _ = token.check_ready();
                 }
                 // This logs a change of the host's state, also while no client is making calls.
                 self.notice(token.config().id);
@@ -374,16 +375,20 @@ impl Server {
             // A host removed from its cluster no longer receives revocations, so it must drop all clients.
             let is_removed = cache.is_host_removed();
             // The connection's copy dates from its handshake, and counts only if a record remains and cannot be read.
-            let is_deleted = || token.client_ids().is_ok_and(|ids| !ids.contains(&client.id));
-            let current =
-                cache.client(token, client.id).unwrap_or_else(|_| (!is_deleted()).then_some(client));
+            let is_deleted =
+                || token.client_ids().inspect_err(Error::log).is_ok_and(|ids| !ids.contains(&client.id));
+            let current = cache
+                .client(token, client.id)
+                .inspect_err(Error::log)
+                .unwrap_or_else(|_| (!is_deleted()).then_some(client));
             let current = current.filter(|current| !is_removed && !current.has_expired());
             if current.is_some_and(|current| current.is_renewal_due()) {
                 self.renewals[&token.config().id].request(client.id, &caller.process);
             }
             let reason = if current.is_none() {
                 "the client is no longer enrolled with this host"
-            } else if cache.has_user_names(token, client, &caller.users) == Ok(false) {
+            } else if cache.has_user_names(token, client, &caller.users).inspect_err(Error::log) == Ok(false)
+            {
                 // This connection checks logins against the old user names, which a different user could now take.
                 // Disconnect the client; it reconnects automatically and gets the current names.
                 "one of the client's users was renamed or deleted"

@@ -15,7 +15,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_base::time::unix_seconds;
 use strongroom_model::token::Role;
 use strongroom_token::Token;
@@ -55,7 +55,10 @@ impl TokenMetrics {
             let mut retry_at = vec![Instant::now(); tokens.len()];
             loop {
                 for (monitored, retry_at) in tokens.iter().zip(&mut retry_at) {
-                    if monitored.token.is_open() && Instant::now() >= *retry_at && poll(monitored).is_err() {
+                    if monitored.token.is_open()
+                        && Instant::now() >= *retry_at
+                        && poll(monitored).inspect_err(Error::log).is_err()
+                    {
                         *retry_at = Instant::now() + RETRY_INTERVAL;
                     }
                 }
@@ -72,11 +75,11 @@ impl TokenMetrics {
             let is_up = monitored.token.check_opens().is_ok();
             monitored.set(&gauges.up, None, is_up.into());
             if is_up {
-                // The cause of an error has been logged, and each part is useful without the others.
-                let _ = monitored.measure_inventory(&gauges, now);
-                let _ = monitored.measure_approvals(&gauges);
-                let _ = monitored.measure_clients(&gauges, now);
-                let _ = monitored.measure_backups(&gauges, now);
+                // Each part is useful without the others.
+                let _ = monitored.measure_inventory(&gauges, now).inspect_err(Error::log);
+                let _ = monitored.measure_approvals(&gauges).inspect_err(Error::log);
+                let _ = monitored.measure_clients(&gauges, now).inspect_err(Error::log);
+                let _ = monitored.measure_backups(&gauges, now).inspect_err(Error::log);
             }
         }
         gauges.register(registry.sub_registry_with_prefix("token"));

@@ -3,6 +3,7 @@
 
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use std::time::Duration;
+use strongroom_base::error::Error;
 use strongroom_base::failure::{Failure, failure};
 use strongroom_token::Token;
 
@@ -27,8 +28,10 @@ pub fn spawn_deleted_wal_watcher(tokens: &'static [Token]) {
             std::thread::sleep(POLL_INTERVAL);
             strongroom_store::reopen_if_stuck_read_only();
             if strongroom_store::is_sole_user_of_unlinked_wal() {
-                let stores =
-                    tokens.iter().filter(|token| token.file_exists()).filter_map(|token| token.store().ok());
+                let stores = tokens
+                    .iter()
+                    .filter(|token| token.file_exists())
+                    .filter_map(|token| token.store().inspect_err(Error::log).ok());
                 stores.for_each(|store| store.release_unlinked_wal());
             }
         }

@@ -61,7 +61,7 @@ impl ApplicationHost {
         // resume it later.
         let mut ended = Ok(self.end_logins(only_slot, &|login| login.name == name));
         for token in self.tokens.iter().filter(|token| only_slot.is_none_or(|id| id == token.config().id)) {
-            let user = token.user(name);
+            let user = token.user(name).inspect_err(Error::log);
             // The packages probe the service with an empty name. A host that is still joining has no users yet.
             if Code::of_result(&user) == Some(Code::DeviceError)
                 && !name.is_empty()
@@ -72,11 +72,12 @@ impl ApplicationHost {
             let Ok(Some(user)) = user else { continue };
             match token.log_out_everywhere(user.id) {
                 // The logout is stored, but only on a host that is being removed.
-                Err(error) if error == Error::Pending => ended = ended.and(Err(Error::Pending)),
+                Err(error) if error == Error::Pending => ended = ended.and(Err(error)),
                 // If the logout cannot be stored but the token has no enrolled remote clients, only warn. Such a token
                 // has issued no login tickets, so no client can resume its login.
                 Err(error) if token.client_ids()?.is_empty() => log::warn!(
-                    "the logout of {name} cannot be stored ({error}): programs that open the token's file stay logged in"
+                    "the logout of {name} cannot be stored ({}): programs that open the token's file stay logged in",
+                    error.to_line()
                 ),
                 stored => stored?,
             }

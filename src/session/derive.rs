@@ -5,7 +5,7 @@ use super::library::Library;
 use super::state::OpenSession;
 use cryptoki_sys::*;
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::flows::Derivation;
 use strongroom_model::mechanism::params::{BytesOrKey, TlsSecretParams};
 use strongroom_model::mechanism::{Key, Mechanism, Params, import, tls12};
@@ -141,7 +141,7 @@ fn look_up_sources<'a>(
         let key = session.key_for_use(login, handle, &KeyUse::new(mechanism, CKA_DERIVE, params))?;
         if copies {
             let copy = session.slot.token.authorize(session.access(login), Operation::Copy, handle);
-            copy.map_err(|_| Error::KeyFunctionNotPermitted)?;
+            copy.map_err(|error| error.recode(Code::KeyFunctionNotPermitted))?;
         }
         Ok(key)
     };

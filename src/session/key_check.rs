@@ -106,6 +106,7 @@ fn revalidate_key(
         // The operation may continue while the token is unavailable, but only if no audit entry is due. An audited key
         // must not be used without its entry.
         Err(error) if is_token_unavailable(session, &error) && (covered || last_entry.is_none()) => {
+            error.log();
             return Ok(Revalidation::TokenUnavailable);
         }
         found => found?,

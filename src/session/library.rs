@@ -293,7 +293,10 @@ impl Library {
 
     pub fn token_info(&self, slot: u64) -> Result<(TokenDetails, SessionCounts)> {
         let slot = self.slot(slot)?;
-        let info = strongroom_store::report_why_unusable(slot.token.path(), || slot.token.info());
+        let info = slot
+            .token
+            .info()
+            .inspect_err(|error| strongroom_store::report_why_unusable(slot.token.path(), error));
         self.save_descriptors(slot);
         Ok((info?, *slot.counts.read()))
     }

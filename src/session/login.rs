@@ -7,7 +7,7 @@ use super::state::OpenSession;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::token::Role;
 use strongroom_token::{Access, InheritedLogin, Login, NewSecondFactor, Token};
 
@@ -19,9 +19,9 @@ fn role_for_user_type(user_type: u64) -> Result<Role> {
     }
 }
 
-/// After a failed login whose PIN had no `NAME:` prefix, warns that the attempt counted against the default user.
+/// After a failed login whose PIN had no `NAME:` prefix, adds the reason that the attempt counted against the default user.
 /// Otherwise another user who forgets the prefix could unknowingly lock out the default user.
-fn warn_if_user_name_omitted(token: &Token, role: Role, pin: &[u8]) {
+fn explain_omitted_user_name(token: &Token, role: Role, pin: &[u8], error: Error) -> Error {
     let config = token.config();
     let default = if role == Role::Officer { &config.default_officer } else { &config.default_user };
     let users = token.users().unwrap_or_default();
@@ -32,8 +32,9 @@ fn warn_if_user_name_omitted(token: &Token, role: Role, pin: &[u8]) {
             "login failed: the PIN has no user name, so it was checked as {default}'s password, and was wrong; to \
              log in as another user, use the PIN format NAME:PASSWORD"
         );
-        strongroom_store::report_setup_error(Error::PinIncorrect, hint);
+        return strongroom_store::report_setup_error(error, hint);
     }
+    error
 }
 
 fn resume_or_log_in(
@@ -46,7 +47,7 @@ fn resume_or_log_in(
     let resume = || inherited.resume(token, name, Some(pin));
     match resume()?.map_or_else(|| token.log_in(Role::User, name, pin), Ok) {
         // The password may have changed just now.
-        Err(error) if error == Error::PinIncorrect => resume()?.ok_or(Error::PinIncorrect),
+        Err(error) if error == Error::PinIncorrect => resume()?.ok_or(error),
         result => result,
     }
 }
@@ -67,10 +68,10 @@ impl Library {
                 _ => token.log_in(role, name, pin),
             }
         });
-        if result == Err(Error::PinIncorrect) && name.is_none() {
-            warn_if_user_name_omitted(&session.slot.token, role, pin);
-        }
-        result
+        result.map_err(|error| match (error.code(), name) {
+            (Code::PinIncorrect, None) => explain_omitted_user_name(&session.slot.token, role, pin, error),
+            _ => error,
+        })
     }
 
     /// Implements a login as CKU_USER without a name or a PIN. Returns `None` unless the session's slot has a password file.

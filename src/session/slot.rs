@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use strongroom_base::error::Error;
 use strongroom_base::lock::{Rank, RwLock};
 use strongroom_model::config::{SlotConfig, SlotPassword};
 use strongroom_token::replica::sync::cluster_sync;
@@ -69,7 +70,7 @@ impl LocalSlot {
         if !self.token.is_cache_fresh() {
             // Ignore errors here. If the token file cannot be read, the next call that needs the file reports the
             // error.
-            let _ = self.token.check_ready();
+            let _ = self.token.check_ready().inspect_err(Error::log);
         }
         if login.has_ended() { None } else { Some(login) }
     }

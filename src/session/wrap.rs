@@ -130,7 +130,9 @@ impl Library {
         let (mechanism, allowed) = (wrapping.mechanism, session.slot.token.relaxed_rules());
         let generates_nonce = message.fixed_bits.is_some();
         if !generates_nonce && mechanism.check_enabled(allowed, 0).is_ok() {
-            mechanism.check_enabled(allowed, CKF_WRAP).map_err(|_| Error::MechanismParamInvalid)?;
+            mechanism
+                .check_enabled(allowed, CKF_WRAP)
+                .map_err(|error| error.recode(Code::MechanismParamInvalid))?;
         }
         let authorized =
             AuthorizedWrap::new(session, &login, wrapping, &message.params(aad.to_vec())?, generates_nonce)?;

@@ -17,7 +17,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use strongroom_base::directory::HeldDirectory;
-use strongroom_base::error::{Code, Error, with_quiet_reason};
+use strongroom_base::error::{Code, Error};
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::from_hex;
 use strongroom_base::path::parent_directory;
@@ -182,14 +182,14 @@ fn store_objects(
     for (file, done) in files.iter_mut().zip(1..) {
         let Ok(object) = &file.object else { continue };
         let template = [&object.template[..], &[(CKA_TOKEN, Value::Bool(true))]].concat();
-        match with_quiet_reason(|| library.create_object(session, template)) {
+        match library.create_object(session, template) {
             // The disk is at fault, so nobody must be advised to leave the object out.
-            Err((error, reason))
+            Err(error)
                 if matches!(error.code(), Code::DeviceMemory | Code::DeviceError | Code::DeviceRemoved) =>
             {
-                return Err(error.because(reason));
+                return Err(error);
             }
-            Err((_, reason)) => file.object = Err(reason),
+            Err(error) => file.object = Err(error.to_line()),
             Ok(_) => {}
         }
         progress(done, total);

@@ -15,7 +15,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::access::{Access, check_access};
 use strongroom_base::directory::{check_links, is_trusted_account, locate};
-use strongroom_base::error::succeeds_without_logging;
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::hex;
 use strongroom_crypto::Hash;
@@ -146,7 +145,7 @@ pub fn remove_token(
     check_access(directory, Access::WRITE_OK)?;
     // Running programs keep a removed file, so erase it first, unless a link makes it another token's too.
     let file = directory.join(TOKEN_FILE).symlink_metadata()?;
-    let erase = |slot| succeeds_without_logging(|| Store::create(slot, |_| Ok(())));
+    let erase = |slot| Store::create(slot, |_| Ok(())).is_ok();
     let is_erased =
         file.is_file() && file.nlink() == 1 && config.for_one_token(directory).slots.iter().all(erase);
     fs::remove_file(directory.join(TOKEN_FILE))?;
@@ -169,5 +168,5 @@ pub fn remove_token(
 
 fn is_backup(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == BACKUP_EXTENSION)
-        || path.is_file() && succeeds_without_logging(|| BackupFile::open(path))
+        || path.is_file() && BackupFile::open(path).is_ok()
 }

@@ -5,7 +5,7 @@ use crate::directory::{self, read_serial, serial_of, slot_number};
 use crate::draft::{DRAFT_PREFIX, DraftDirectory};
 use std::path::{Path, PathBuf};
 use strongroom_base::directory::HeldDirectory;
-use strongroom_base::error::{Error, Result, with_quiet_reason};
+use strongroom_base::error::{Error, Result};
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::format_names;
 use strongroom_base::path::parent_directory;
@@ -78,7 +78,7 @@ fn skip_broken_duplicates(slots: &mut Vec<SlotConfig>) {
 
 /// The error is the reason why the token cannot be opened.
 fn read_label(slot: SlotConfig) -> std::result::Result<String, String> {
-    with_quiet_reason(|| Token::new(slot).info()).map(|info| info.label).map_err(|(_, reason)| reason)
+    Token::new(slot).info().map(|info| info.label).map_err(|error| error.to_line())
 }
 
 pub fn build_unconverted_error(token: &Path) -> Failure {

@@ -125,7 +125,10 @@ impl Store {
 /// Maps a tampered record (`DeviceError`) to `None`, so that listings skip it. Other errors are passed on.
 pub fn skip_if_tampered<T>(row: Result<Option<T>>) -> Result<Option<T>> {
     match row {
-        Err(error) if error == Error::DeviceError => Ok(None),
+        Err(error) if error == Error::DeviceError => {
+            error.log();
+            Ok(None)
+        }
         other => other,
     }
 }

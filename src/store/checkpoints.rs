@@ -15,6 +15,7 @@ use super::location::warn_once;
 use rusqlite::Connection;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use strongroom_base::error::Error;
 use strongroom_base::lock::locked;
 
 /// How long a write waits for active readers to finish, so that the WAL can be emptied.
@@ -155,7 +156,7 @@ impl Store {
             Some(_) => {}
             // Other programs have filled the WAL.
             None => {
-                if let Ok(mut connection) = self.connector.writer() {
+                if let Ok(mut connection) = self.connector.writer().inspect_err(Error::log) {
                     let _ = self.connector.empty_wal(&mut connection, Duration::ZERO);
                 }
             }

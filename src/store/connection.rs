@@ -11,9 +11,7 @@ use super::{busy, vfs};
 use rusqlite::config::DbConfig;
 use rusqlite::ffi::SQLITE_IOERR_SHMSIZE;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, Transaction, TransactionBehavior};
-use std::cell::Cell;
 use std::ffi::OsString;
-use std::fmt::Display;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,26 +40,6 @@ pub(crate) fn wait_for_writer(attempts: i32) -> bool {
     true
 }
 
-thread_local! {
-    // Whether the current thread expects disk-full errors, and so does not log them. The variable has no destructor, so
-    // it stays usable during thread exit.
-    static EXPECTS_FULL_DISK: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Runs `f` without logging disk-full errors. Use it when `f` retries after such an error and reports the final result
-/// itself.
-pub fn without_disk_full_logging<T>(f: impl FnOnce() -> T) -> T {
-    let before = EXPECTS_FULL_DISK.replace(true);
-    let result = f();
-    EXPECTS_FULL_DISK.set(before);
-    result
-}
-
-/// Returns `DeviceMemory`, and logs the reason except within [`without_disk_full_logging`].
-pub(crate) fn disk_full_error(reason: impl Display) -> Error {
-    if EXPECTS_FULL_DISK.get() { Error::DeviceMemory } else { Error::DeviceMemory.because(reason) }
-}
-
 /// Whether SQLite has called a file read-only since [`reopen_if_stuck_read_only`] last looked.
 static WAS_WRITE_REFUSED: AtomicBool = AtomicBool::new(false);
 
@@ -78,7 +56,7 @@ pub fn reopen_if_stuck_read_only() {
     }
 }
 
-/// Converts a SQLite error to a PKCS#11 error, and logs the reason.
+/// Converts a SQLite error to a PKCS#11 error.
 pub(crate) fn sql_error(error: rusqlite::Error) -> Error {
     if let Some(refused) = vfs::last_wal_conflict() {
         return refused;
@@ -90,6 +68,7 @@ pub(crate) fn sql_error(error: rusqlite::Error) -> Error {
             Error::TokenWriteProtected
         }
         Some(ErrorCode::OutOfMemory) => Error::HostMemory,
+        Some(ErrorCode::CannotOpen) => Error::DeviceError.with_cause(Cause::UnopenedFile),
         Some(ErrorCode::DatabaseBusy) => Error::FunctionFailed.with_cause(Cause::Busy),
         // This error means that there is no disk space for the WAL index.
         _ if error.sqlite_error().is_some_and(|e| e.extended_code == SQLITE_IOERR_SHMSIZE) => {
@@ -98,7 +77,7 @@ pub(crate) fn sql_error(error: rusqlite::Error) -> Error {
         _ => Error::DeviceError,
     };
     match mapped.code() {
-        Code::DeviceMemory => disk_full_error("token file: the disk is full"),
+        Code::DeviceMemory => mapped.because("token file: the disk is full"),
         _ => mapped.because(format_args!("token file: {error}")),
     }
 }

@@ -72,10 +72,12 @@ impl Connector {
         for _ in 0..MAX_OPEN_ATTEMPTS {
             let reader = connector.reader().map_err(|error| match error.code() {
                 Code::TokenNotRecognized | Code::DeviceRemoved => error,
-                _ => Error::TokenNotRecognized.because(format_args!(
-                    "{}: the token file cannot be opened",
-                    connector.config.path.display()
-                )),
+                _ => Error::TokenNotRecognized
+                    .because(format_args!(
+                        "{}: the token file cannot be opened",
+                        connector.config.path.display()
+                    ))
+                    .after(error),
             })?;
             if let Some(checked) =
                 reader.read(|connection| format::check_format_supported(connection, &connector.config.path))

@@ -223,7 +223,7 @@ impl Store {
         for _ in 0..MAX_TRUNCATE_ATTEMPTS {
             {
                 let _gate = FORK_LOCK.read();
-                let Ok(mut connection) = self.connector.writer() else { return };
+                let Ok(mut connection) = self.connector.writer().inspect_err(Error::log) else { return };
                 if self.connector.empty_wal(&mut connection, Duration::ZERO).is_ok() {
                     return;
                 }

@@ -110,7 +110,7 @@ pub(crate) fn empty_wal(
     wait: Duration,
 ) -> std::result::Result<(), CheckpointFailure> {
     // The file may have got its second link since it was opened.
-    let _ = record_name(token, connection);
+    let _ = record_name(token, connection).inspect_err(Error::log);
     if !is_wal_empty(token) {
         connection::truncate_wal(connection, wait)?;
         make_next_change_detectable(token);

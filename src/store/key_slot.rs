@@ -78,7 +78,10 @@ impl UnlockedKeySlot {
     /// Returns whether this key slot is still in the file, and the configured key or passphrase has not changed since
     /// the slot was unlocked.
     pub(crate) fn is_still_current(&self, rows: &[KeySlotRow], config: &SealConfig) -> bool {
-        rows.contains(&self.row) && provider::load_key_material(config).is_ok_and(|now| now == self.material)
+        rows.contains(&self.row)
+            && provider::load_key_material(config)
+                .inspect_err(Error::log)
+                .is_ok_and(|now| now == self.material)
     }
 }
 
@@ -262,7 +265,7 @@ impl SlotSnapshot {
             match row.try_unwrap_file_key(&fields, token, material) {
                 Ok(Some(file_key)) => return Ok(Some((file_key, row.clone()))),
                 Ok(None) => {}
-                Err(error) => failed = Some(error),
+                Err(error) => failed = Some(failed.into_iter().fold(error, Error::after)),
             }
         }
         failed.map_or(Ok(None), Err)
@@ -300,7 +303,7 @@ pub(crate) fn unlock_with_configured_key(
     Ok(None)
 }
 
-/// Unwraps the file key and loads the token's keys. On failure, logs the reason and returns `TokenNotRecognized`.
+/// Unwraps the file key and loads the token's keys. Fails with `TokenNotRecognized`.
 pub(crate) fn unseal(connection: &Connection, config: &SlotConfig) -> Result<StoreKeys> {
     let token = Id::from_bytes(&read_meta(connection, "token")?.ok_or_else(build_no_key_slot_error)?)?;
     let present = key_slot_rows(connection)?;

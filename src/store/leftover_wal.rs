@@ -17,7 +17,7 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
 use strongroom_base::path::{parent_directory, quoted};
 use strongroom_model::audit::{AuditEntry, AuditTip, hash_line};
@@ -51,7 +51,7 @@ pub(crate) fn check(
         if file.is_wal_in_use()? {
             return Ok(WalState::Current);
         }
-        let verdict = without_error_logging(|| judge(file.path, config));
+        let verdict = judge(file.path, config);
         // The check holds no lock, so another process may have applied the WAL in the middle of it.
         let is_settled = || file.is_wal_in_use() == Ok(false) && list_modifications(file.path) == before;
         match verdict {
@@ -60,8 +60,7 @@ pub(crate) fn check(
             Ok(WalVerdict::Foreign(evidence)) => {
                 return Err(build_foreign_wal_error(file.path, config, evidence).into());
             }
-            // Again, to log the reason.
-            Err(_) => drop(judge(file.path, config)?),
+            Err(error) => return Err(error.into()),
         }
     }
     let reason = format!("{}: other programs keep changing the token's files", file.path.display());
@@ -70,11 +69,7 @@ pub(crate) fn check(
 
 /// Writes a left-over WAL to the token file, unless it is foreign, or another process has the file open.
 pub(crate) fn try_apply(file: &InspectedFile<'_>, config: &SlotConfig) -> bool {
-    without_error_logging(|| {
-        judge(file.path, config) == Ok(WalVerdict::MayBeApplied)
-            && file.try_lock()
-            && apply(file.path).is_ok()
-    })
+    judge(file.path, config) == Ok(WalVerdict::MayBeApplied) && file.try_lock() && apply(file.path).is_ok()
 }
 
 /// Returns whether the token file opens without a WAL, but fails verification.
@@ -83,15 +78,13 @@ pub(crate) fn is_unsound_alone(file: &InspectedFile<'_>, config: &SlotConfig) ->
         let connection = connection::open_without_locks(file.path, false)?;
         TokenView::open(&connection, &key_slot::unseal(&connection, config)?)?.is_sound()
     };
-    without_error_logging(is_sound) == Ok(false)
+    is_sound() == Ok(false)
 }
 
 /// Returns whether the WAL certainly continues the token file. This needs no key. No connection of this process may have
 /// the file open.
 pub(crate) fn is_known_to_continue(token: &Path) -> bool {
-    without_error_logging(|| {
-        open_views(token).is_ok_and(|[alone, with_wal]| lineage::proves_continuation(&alone, &with_wal))
-    })
+    open_views(token).is_ok_and(|[alone, with_wal]| lineage::proves_continuation(&alone, &with_wal))
 }
 
 /// Root's SQLite gives the WAL its owner again whenever it opens it, so the times of the last status change are no use.
@@ -263,7 +256,7 @@ pub(crate) fn resolve(
     if is_wal_empty(token) || file.is_wal_in_use() == Ok(true) {
         return Ok(None);
     }
-    let Ok(WalVerdict::Foreign(evidence)) = without_error_logging(|| judge(token, config)) else {
+    let Ok(WalVerdict::Foreign(evidence)) = judge(token, config) else {
         return check(file, config).map(|_| None).map_err(OpenError::into_error);
     };
     if !file.try_lock() {
@@ -276,7 +269,7 @@ pub(crate) fn resolve(
     match (remedy, evidence) {
         (WalRemedy::SetAside, _) => {
             let alone = connection::open_without_locks(token, false)?;
-            if without_error_logging(|| key_slot::unseal(&alone, config)).is_err() {
+            if key_slot::unseal(&alone, config).is_err() {
                 return Err(Error::FunctionFailed.because(format_args!(
                     "the seal key belongs to the WAL, and would not open {} without it: copy that file from the same \
                      source too, or put its own seal key back",

@@ -75,7 +75,7 @@ pub use busy::{other_processes_using, with_one_busy_timeout, with_short_busy_tim
 pub use change::{WriteEffects, WriteTransaction};
 use checkpoints::CheckpointState;
 pub use checkpoints::keep_wal_until_close;
-pub use connection::{FORK_LOCK, reopen_if_stuck_read_only, without_disk_full_logging};
+pub use connection::{FORK_LOCK, reopen_if_stuck_read_only};
 use connector::Connector;
 pub use connector::become_service;
 pub use digest_snapshot::DigestSnapshot;
@@ -396,7 +396,7 @@ impl ReadRecords for Store {
         encryption::decrypt_record(&self.keys, record, key).or_else(|error| {
             // Decryption failed, so reload the token's keys and retry. Another process may have replaced them by
             // restoring a backup.
-            self.refresh()?;
+            self.refresh().map_err(|again| again.after(error.clone()))?;
             if std::ptr::eq(ring, self.keys.ring()) {
                 return Err(error);
             }

@@ -242,7 +242,7 @@ fn checkpoint_if_unused(path: &Path, is_drop_in: bool) {
         if wal.len() > 0 && !leftover_wal::is_known_to_continue(path) {
             return;
         }
-        let Ok(connection) = open_for_writing(path, keeps_side_files) else { return };
+        let Ok(connection) = open_for_writing(path, keeps_side_files).inspect_err(Error::log) else { return };
         // Run a query, because SQLite checkpoints on close only if the connection has read the database.
         let read = connection.query_row("PRAGMA schema_version", [], |row| row.get::<_, i64>(0));
         if read.is_err() || connection.is_readonly("main").unwrap_or(true) {

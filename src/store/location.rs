@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use strongroom_base::directory::check_links;
-use strongroom_base::error::{Error, Result, with_reasons};
+use strongroom_base::error::{Error, Reason, Result};
 use strongroom_base::lock::locked;
 use strongroom_base::real_path::real_path;
 use strongroom_base::warning::print_warning;
@@ -156,38 +156,32 @@ fn prints_reasons() -> bool {
     log::max_level() == log::LevelFilter::Off || PRINTS_DESPITE_LOG.load(Ordering::Relaxed)
 }
 
-/// Returns whether [`report_setup_error`] has printed this reason.
+/// Returns whether this module has printed this reason, by itself or after a token's path.
 pub fn is_reported(reason: &str) -> bool {
-    locked(&REPORTED_REASONS).iter().any(|reported| reported == reason)
+    locked(&REPORTED_REASONS).iter().any(|reported| reported.ends_with(reason))
 }
 
-/// Logs `reason` for a setup problem and returns `error`. If logging is off, the reason is printed to standard error
-/// instead, but only once, because clients keep retrying.
+/// Adds the `reason` for a setup problem to `error`. If logging is off, the reason is also printed to standard error, but
+/// only once, because clients keep retrying.
 pub fn report_setup_error(error: Error, reason: String) -> Error {
-    if prints_reasons() && is_new_report(&reason) {
-        print_warning(&reason);
-    }
+    print_reason_once(&reason);
     error.because(reason)
 }
 
-/// Runs `open`, which opens or reads the token at `path`. If it fails and logging is off, the reasons are printed to
-/// standard error, once each. Programs take a token that they cannot open for absent, and may create another.
-pub fn report_why_unusable<T>(path: &Path, open: impl FnOnce() -> Result<T>) -> Result<T> {
-    if !prints_reasons() {
-        return open();
+/// If logging is off, prints to standard error why the token at `path` cannot be opened or read. Programs take such a
+/// token for absent, and may create another.
+pub fn report_why_unusable(path: &Path, error: &Error) {
+    let name = path.display().to_string();
+    for reason in error.reasons().iter().map(Reason::text) {
+        let prefix = if reason.contains(&name) { String::new() } else { format!("{name}: ") };
+        print_reason_once(&(prefix + reason));
     }
-    let (result, reasons) = with_reasons(open);
-    for (_, reason) in reasons.iter().filter(|_| result.is_err()) {
-        let name = path.display().to_string();
-        if reason.contains(&name) {
-            warn_once(reason.clone());
-        } else {
-            warn_once(format!("{name}: {reason}"));
-            // For `is_reported`.
-            is_new_report(reason);
-        }
+}
+
+fn print_reason_once(reason: &str) {
+    if prints_reasons() && is_new_report(reason) {
+        print_warning(reason);
     }
-    result
 }
 
 /// Logs a warning, or prints it to standard error if logging is off. A process does so only once for each text.

@@ -83,8 +83,8 @@ pub(crate) fn describe_source(config: &SealConfig) -> String {
     }
 }
 
-/// Loads the configured key material: a 32-byte key, or the bytes of a passphrase. Returns `TokenNotRecognized`, and
-/// logs the reason, if it is missing or invalid.
+/// Loads the configured key material: a 32-byte key, or the bytes of a passphrase. Fails with `TokenNotRecognized` if
+/// it is missing or invalid.
 pub(crate) fn load_key_material(config: &SealConfig) -> Result<Secret> {
     match config {
         SealConfig::KeyFile(path) => read_key_file(path, forbidden_mode_bits),

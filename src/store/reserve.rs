@@ -5,7 +5,7 @@
 //! counters may use it; otherwise an attacker who fills the disk could guess passwords without limit.
 
 use super::checkpoints::READER_TIMEOUT;
-use super::connection::{self, FORK_LOCK, disk_full_error};
+use super::connection::{self, FORK_LOCK};
 use super::new_file::{create_file, open_side_file};
 use super::reader::sidecar_path;
 use super::side_files::give_token_access;
@@ -130,9 +130,8 @@ impl Store {
         self.connector.unlinked_wal();
         self.close_read_only_reader();
         match self.connector.disk_reserve().is_depleted(self.connector.resolved_path()) {
-            true => Err(disk_full_error(
-                "the disk is full, except for the space reserved for recording failed logins",
-            )),
+            true => Err(Error::DeviceMemory
+                .because("the disk is full, except for the space reserved for recording failed logins")),
             false => Ok(()),
         }
     }
@@ -194,7 +193,7 @@ impl Store {
                 return Err(error);
             }
             if !reserve.release_chunk() {
-                return Err(disk_full_error(
+                return Err(Error::DeviceMemory.because(
                     "the disk is full, and the space reserved for recording failed logins is used up",
                 ));
             }

@@ -279,6 +279,8 @@ impl SealRotation {
     /// deleted. To be safe, it also returns `true` if the key file cannot be read.
     pub fn may_have_installed_new_key(&self, config: &SealConfig) -> bool {
         let Some(staged_key) = &self.staged_key else { return false };
-        provider::load_key_material(config).map_or(true, |now| now == staged_key.material)
+        provider::load_key_material(config)
+            .inspect_err(Error::log)
+            .map_or(true, |now| now == staged_key.material)
     }
 }

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use strongroom_base::error::{Result, succeeds_without_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 
 /// How often a reader tries to get a record that is not being overwritten.
@@ -75,7 +75,7 @@ impl SyncRequest<'_> {
     /// it. If it cannot be written, the heartbeat serves it.
     pub fn send(&self) {
         if read_request_time(self.token) < Some(self.time)
-            && succeeds_without_logging(|| write_note(self.token, REQUEST_OFFSET, self.time))
+            && write_note(self.token, REQUEST_OFFSET, self.time).is_ok()
         {
             sync_lock::notify_changes(self.token);
         }
@@ -124,7 +124,7 @@ pub fn read_lease_start(token: &Path) -> Option<Duration> {
 /// ids cannot tell it apart, because the processes in a container may see different ones.
 pub(super) fn replace_future_revocation(token: &Path) {
     if read_record(token, REVOCATION_OFFSET).is_some_and(|(_, at)| at > boot_clock()) {
-        let _ = write_note(token, REVOCATION_OFFSET, boot_clock());
+        let _ = write_note(token, REVOCATION_OFFSET, boot_clock()).inspect_err(Error::log);
     }
 }
 

@@ -11,6 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use strongroom_base::error::Error;
 
 /// How long to wait for readers when checkpointing a WAL file that was deleted while in use. Periodic checks use the
 /// shorter `PERIODIC_CHECKPOINT_READER_TIMEOUT`.
@@ -30,7 +31,7 @@ impl Store {
     /// closes them.
     pub fn release_unlinked_wal(&self) {
         // `data_version` is called for its side effect: it opens a read connection that the checkpoint can use.
-        if self.read_only() || self.data_version().is_err() {
+        if self.read_only() || self.data_version().inspect_err(Error::log).is_err() {
             return;
         }
         let _gate = FORK_LOCK.write();

@@ -7,7 +7,7 @@ use super::verified_digest::VerifiedDigest;
 use super::{IntegrityReport, RecordKind, key_slot, search, select_record};
 use rusqlite::Connection;
 use std::collections::BTreeMap;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 
 /// Checks the whole token file: SQLite's own structure, each record's HMAC, and the digest over all records. Calls
 /// `progress` with the number of records verified and the total.
@@ -58,7 +58,7 @@ pub(crate) fn verify(
         ));
     }
     report.faults.extend(key_slot::describe_tampered_slots(connection, keys)?);
-    match StateRow::load(connection, keys) {
+    match StateRow::load(connection, keys).inspect_err(Error::log) {
         Err(_) => report
             .faults
             .push("the token file's state row was altered (it holds the file's integrity data)".into()),

@@ -289,8 +289,10 @@ impl Token {
         if !Store::exists(&self.config) {
             return Err(Error::TokenNotRecognized);
         }
-        let store =
-            Arc::new(strongroom_store::report_why_unusable(self.path(), || Store::open(&self.config))?);
+        let store = Arc::new(
+            Store::open(&self.config)
+                .inspect_err(|error| strongroom_store::report_why_unusable(self.path(), error))?,
+        );
         *slot = Some(Arc::clone(&store));
         drop(slot);
         self.end_logins_of_previous_token(&store);
@@ -335,7 +337,7 @@ impl Token {
         strongroom_store::with_one_descriptor_check(|| {
             let (store, version) = self.store_with_version()?;
             // Ignore errors here. Corruption in the file is reported later, when the affected data is used.
-            let _ = self.refresh_cache_at_version(&store, version);
+            let _ = self.refresh_cache_at_version(&store, version).inspect_err(Error::log);
             Ok(())
         })
     }
@@ -426,10 +428,10 @@ impl Token {
                 .faults
                 .extend(backup::decoders::find_undecodable_records(&store)?.iter().map(ToString::to_string));
         }
-        if host::load_host_identity(&store).is_err() {
+        if host::load_host_identity(&store).inspect_err(Error::log).is_err() {
             report.faults.push("this host's identity key (appliance user, AU) was altered".to_owned());
         }
-        match objects::restrictions::find_unreadable(&*store) {
+        match objects::restrictions::find_unreadable(&*store).inspect_err(Error::log) {
             Ok(keys) => report.faults.extend(keys.iter().map(describe_unreadable_restrictions)),
             // An altered record has been reported.
             Err(_) if !report.faults.is_empty() => {}
@@ -449,7 +451,7 @@ impl Token {
     /// Returns whether the file can be read, and its state is authentic. Single records may still be damaged.
     pub fn is_readable(&self) -> bool {
         let read = || self.refresh_and_get_store()?.digest_summary();
-        strongroom_base::error::without_error_logging(read).is_ok()
+        read().is_ok()
     }
 
     pub fn is_file_open(&self) -> bool {

@@ -3,7 +3,7 @@
 //! A process that has opened a token keeps reading it after its files are gone, so the check also looks at the paths.
 
 use crate::Token;
-use strongroom_base::error::{Code, without_error_logging};
+use strongroom_base::error::Code;
 
 /// Why a token does not open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ impl Token {
         if self.config.seal.file().is_some_and(|file| matches!(file.try_exists(), Ok(false))) {
             return Err(OpenFailure::SealKeyMissing);
         }
-        without_error_logging(|| self.store()?.check_not_moved()).map_err(|error| match error.code() {
+        self.store().and_then(|store| store.check_not_moved()).map_err(|error| match error.code() {
             Code::DeviceRemoved => OpenFailure::Replaced,
             _ => OpenFailure::Unusable,
         })

@@ -58,7 +58,7 @@ impl Token {
     /// needed, because anyone who can open the file can read this information.
     pub fn seals(&self) -> Result<Vec<SealInfo>> {
         let store = self.store()?;
-        let in_use = store.unlock_key_slot(&self.config.seal).unwrap_or_default();
+        let in_use = store.unlock_key_slot(&self.config.seal).inspect_err(Error::log).unwrap_or_default();
         store.list_seals(in_use.as_ref())
     }
 
@@ -106,7 +106,10 @@ impl Token {
         // With `force`, continue even if the configured key for unlocking the token file is unreadable: the officer may
         // be removing exactly that lost key.
         let in_use = match store.unlock_key_slot(&self.config.seal) {
-            Err(_) if force => None,
+            Err(error) if force => {
+                error.log();
+                None
+            }
             known => known?,
         };
         let before = store.list_seals(in_use.as_ref())?;
@@ -202,10 +205,14 @@ impl Token {
         if rotation.may_have_installed_new_key(&self.config.seal) {
             return;
         }
-        let _ = self.write(store, WriteDurability::OnDisk, |change| {
-            change.remove_seal(number, None, &self.config.seal, true)?;
-            change
-                .audit(Some(officer), build_seal_audit_entry(Event::SealRemoved, number, rotation.provider()))
-        });
+        let _ = self
+            .write(store, WriteDurability::OnDisk, |change| {
+                change.remove_seal(number, None, &self.config.seal, true)?;
+                change.audit(
+                    Some(officer),
+                    build_seal_audit_entry(Event::SealRemoved, number, rotation.provider()),
+                )
+            })
+            .inspect_err(Error::log);
     }
 }

@@ -9,7 +9,7 @@ use crate::replica::majority::{PendingWrite, QuorumReachability, quorum_reachabi
 use crate::replica::write_fence::check_not_fenced;
 use crate::{Token, write_tokens};
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Cause, Code, Error, Result, without_error_logging};
+use strongroom_base::error::{Cause, Code, Error, Result};
 use strongroom_model::config::{ClusterConfig, Durability};
 use strongroom_store::{
     CommitMode, RecordHeader, RecordKind, ReplicationOutcome, Store, WriteTransaction, sync_lock,
@@ -102,7 +102,7 @@ impl Token {
             }
             WriteDurability::OnDisk | WriteDurability::InOrder => false,
         };
-        let is_member = || store.member_id().is_ok_and(|member| member.is_some());
+        let is_member = || store.member_id().inspect_err(Error::log).is_ok_and(|member| member.is_some());
         let is_required = cluster.durability == Durability::Quorum || durable == WriteDurability::Majority;
         (needs_quorum && is_required && is_member()).then_some(cluster)
     }
@@ -149,16 +149,15 @@ impl Token {
         let started = Instant::now();
         let timeout = Duration::from_millis(cluster.quorum_timeout_ms);
         let until = started + timeout;
-        // The errors of `prepare_write` say that nothing was changed, so they are not logged.
-        let prepare =
-            |until| without_error_logging(|| self.majority_writer.prepare_write(self, cluster, until));
+        // The errors of `prepare_write` say that nothing was changed, which is not so here. They are dropped.
+        let prepare = |until| self.majority_writer.prepare_write(self, cluster, until);
         // A host without an agent catches up here, so that it revokes the current version of a record.
         let prepared = prepare(until.min(started + REVOCATION_CATCH_UP_TIMEOUT));
         let prepared_at = Instant::now();
         let (result, pending) = self.commit(store, CommitMode::Durable, f)?;
         let until = until + prepared_at.elapsed();
         // Apply the change to this process before waiting. If that fails, the next poll of the token file does it.
-        let _ = self.refresh_cache(store);
+        let _ = self.refresh_cache(store).inspect_err(Error::log);
         if !pending.is_empty() {
             let mut pending_write =
                 prepared.or_else(|_| prepare(until)).map_err(|_| self.build_unsent_error())?;
@@ -279,6 +278,7 @@ fn check_replicated(outcome: ReplicationOutcome) -> Result<()> {
 pub(crate) fn ignore_disk_full(written: Result<()>) -> Result<()> {
     match written {
         Err(error) if error == Error::DeviceMemory => {
+            error.log();
             log::warn!("the disk is full, so a non-essential write was postponed until the next login");
             Ok(())
         }

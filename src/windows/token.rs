@@ -96,9 +96,8 @@ impl SessionPool {
         let idle = self.take_idle_session();
         let (was_idle, session) = (idle.is_some(), idle.map_or_else(|| self.connect(), Ok)?);
         let host = session.host();
-        let (result, reasons) = error::with_reasons(|| f(&session));
+        let result = f(&session);
         self.record_move(&session, host);
-        reasons.into_iter().for_each(|(_, reason)| system::debug_log(reason));
         // Treat an idle session that is no longer logged in as lost, because an officer may have ended its login.
         let is_lost =
             session.is_closed() || was_idle && Code::of_result(&result) == Some(Code::UserNotLoggedIn);
@@ -159,7 +158,7 @@ impl SessionPool {
             let is_permanent = cause.is_permanent(&self.selector);
             if let (ConnectError::Refused(error), true) = (&cause, is_permanent) {
                 *is_password_rejected = *error == Error::PinIncorrect;
-                return FailedAttempt { error: to_hresult(*error), is_permanent };
+                return FailedAttempt { error: to_hresult(error.clone()), is_permanent };
             }
             system::debug_log(format_args!("{}: {cause:?}", self.slot.display_addresses()));
             self.selector.record_outage(self.selector.hosts(), start);
@@ -206,7 +205,7 @@ impl SessionPool {
 
 /// Maps a token error to an `NTE_` code, and logs the original error.
 fn to_hresult(error: Error) -> HRESULT {
-    system::debug_log(error.name());
+    system::debug_log(error.to_line());
     match error.code() {
         Code::PinIncorrect | Code::PinLenRange => NTE_INCORRECT_PASSWORD,
         Code::UserNotLoggedIn => NTE_SILENT_CONTEXT,

@@ -168,7 +168,10 @@ impl XksAccount {
                 "the user's password has changed. {}",
                 self.password.remedy()
             )),
-            Err(error) => self.report_login_failure(&format!("{}. {}", error.meaning(), error.remedy())),
+            Err(error) => {
+                error.log();
+                self.report_login_failure(&format!("{}. {}", error.meaning(), error.remedy()))
+            }
         }
     }
 
@@ -286,6 +289,7 @@ impl ServedStore {
         });
         let date_key = match date_key {
             Err(error) if matches!(error.code(), Code::KeyHandleInvalid | Code::KeyFunctionNotPermitted) => {
+                error.log();
                 return Ok(None);
             }
             other => other?,

@@ -81,6 +81,7 @@ pub(crate) const PROXY_NOT_LOGGED_IN_ERROR: XksError =
 
 impl From<Error> for XksError {
     fn from(error: Error) -> XksError {
+        error.log();
         match error.code() {
             Code::UserNotLoggedIn => PROXY_NOT_LOGGED_IN_ERROR,
             _ => XksErrorKind::Internal.because(error.meaning()),

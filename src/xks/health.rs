@@ -52,6 +52,7 @@ fn peer_host_health_status(sync_state: MemberSyncState) -> &'static str {
 pub(crate) fn build_health_status_response(account: &XksAccount) -> Json {
     let self_test_result = check_account_health(account);
     if let Err(error) = &self_test_result {
+        error.log();
         log::warn!("the token's health check failed for {}: {}", account.user, error.meaning());
     }
     let hosts = account
@@ -78,11 +79,11 @@ fn collect_host_statuses(token: &Token, self_test_result: bool) -> Vec<(String, 
         SyncVerdict::InSync if !has_yet_to_join => "ACTIVE",
         _ => "DEGRADED",
     };
-    let serial = token.info().map(|info| info.serial).unwrap_or_default();
-    let own_id = token.host_identity().ok().flatten().map(|host| host.id.to_string());
+    let serial = token.info().map(|info| info.serial).inspect_err(Error::log).unwrap_or_default();
+    let own_id = token.host_identity().inspect_err(Error::log).ok().flatten().map(|host| host.id.to_string());
     let mut host_statuses = Vec::new();
     let members = freshness.agent.map(|agent| agent.members).unwrap_or_default();
-    for member in token.members().unwrap_or_default() {
+    for member in token.members().inspect_err(Error::log).unwrap_or_default() {
         let id = member.id.to_string();
         if own_id.as_ref() == Some(&id) {
             host_statuses.insert(0, (member.name, status));

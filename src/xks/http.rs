@@ -26,6 +26,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use strongroom_base::error::Error;
 use strongroom_server::metrics_endpoint::MetricsSource;
 use strongroom_server::pending_connections::{self, PendingConnection, PendingConnections};
 use strongroom_server::readiness::{NotReady, Readiness};
@@ -275,7 +276,9 @@ impl XksProxy {
         if last_health_check.is_none_or(|(at, _)| at.elapsed() > PING_CACHE_TTL) {
             *last_health_check = Some((
                 Instant::now(),
-                self.accounts.iter().all(|account| health::check_account_health(account).is_ok()),
+                self.accounts
+                    .iter()
+                    .all(|account| health::check_account_health(account).inspect_err(Error::log).is_ok()),
             ));
         }
         last_health_check.is_some_and(|(_, works)| works)

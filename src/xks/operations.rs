@@ -162,6 +162,7 @@ impl<'a> RequestedKey<'a> {
 
     /// Maps a token error from using `key` to an XKS error.
     fn to_xks_error(&self, key: Handle, error: Error) -> XksError {
+        error.log();
         // Invalidate the cache, because the key may have changed.
         self.store.invalidate_key(self.key_id);
         match error.code() {

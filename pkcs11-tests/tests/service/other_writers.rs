@@ -2,18 +2,18 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::call;
-use pkcs11_tests::cli::{assert_contains, words};
+use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output, words};
 use pkcs11_tests::keys::{SUSPENDED, bytes, number, set};
 use pkcs11_tests::network::load_client_module;
 use pkcs11_tests::officer::{AdministeredToken, Machine};
 use std::time::Instant;
 
 #[track_caller]
-fn assert_takes_ten_seconds<T>(what: &str, change: impl FnOnce() -> T) -> T {
+fn assert_takes_ten_seconds<T: std::fmt::Debug>(what: &str, change: impl FnOnce() -> T) -> T {
     let start = Instant::now();
     let result = change();
     let seconds = start.elapsed().as_secs_f64();
-    assert!((9.9..18.0).contains(&seconds), "{what}: {seconds} s");
+    assert!((9.9..18.0).contains(&seconds), "{what}: {seconds} s: {result:?}");
     result
 }
 
@@ -51,4 +51,23 @@ fn commands_and_calls_wait_ten_seconds_in_all_for_a_stuck_writer() {
     drop(writer);
     assert_eq!(module.destroy(session, key), Ok(()));
     assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
+}
+
+#[test]
+fn command_that_succeeds_after_a_conflict_prints_no_error() {
+    let token = AdministeredToken::start();
+    token.local.run(&words("key create k"));
+    let change_repeatedly = |machine: &Machine, year: u32| {
+        for day in 11..=25 {
+            let output =
+                machine.command(&words(&format!("key set-validity k --until {year}-01-{day}"))).run();
+            let text = combined_output(&output);
+            assert!(output.status.success() && !text.contains("CKR_"), "{text}");
+        }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| change_repeatedly(&token.local, 2131));
+        scope.spawn(|| change_repeatedly(&token.local, 2132));
+        change_repeatedly(&token.socket_client(), 2133);
+    });
 }

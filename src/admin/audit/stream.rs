@@ -115,13 +115,13 @@ fn sign_log(host: &Host<'_>) -> Result<u64, Failure> {
     match host.token.create_audit_checkpoint(host.access()) {
         Ok(checkpoint) => Ok(checkpoint),
         Err(error) if error == Error::TokenWriteProtected => {
+            error.log();
             host.notice("the token's file cannot be written: the end of this export is not signed".into());
             Ok(*host.token.audit_log_range().map_err(build_read_error)?.end())
         }
-        Err(error) => {
-            Err(failure!("The audit log cannot be signed ({error}); nothing was exported.")
-                .hint(error.remedy()))
-        }
+        Err(error) => Err(failure!("The audit log cannot be signed ({error}); nothing was exported.")
+            .hint(error.remedy())
+            .caused_by(error)),
     }
 }
 
@@ -138,8 +138,10 @@ fn find_namesake(named: &AuditUserFilter, entry: &AuditEntry) -> Option<String> 
 }
 
 fn build_read_error(error: Error) -> Failure {
-    failure!("The rest of the audit log cannot be read ({error}).")
-        .hint("run `strongroom audit verify` to find out what is wrong with the audit log.")
+    error.explain(|code| {
+        failure!("The rest of the audit log cannot be read ({code}).")
+            .hint("run `strongroom audit verify` to find out what is wrong with the audit log.")
+    })
 }
 
 /// Collects lines into chunks.

@@ -156,7 +156,10 @@ impl<'a> ManagedCluster<'a> {
                 Ok(_) => return Ok(()),
                 Err(ResyncError::Postponed(_)) if start.elapsed() < RECONFIGURATION_TIMEOUT => continue,
                 Err(ResyncError::Postponed(reason)) => reason,
-                Err(ResyncError::Stop(stop)) => stop.to_string(),
+                Err(ResyncError::Stop(stop)) => {
+                    stop.log();
+                    stop.to_string()
+                }
             };
             return Err(Failure::new("A new etcd was started, but replication has not reached it.")
                 .because(failure)

@@ -5,6 +5,7 @@ use crate::clients::hosts::{build_trust_line, format_trust_command};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+use strongroom_base::error::Error;
 use strongroom_managed::control::ClusterView;
 use strongroom_model::config::ServiceConfig;
 use strongroom_protocol::directory::{Directory, MemberList, SignedMemberList};
@@ -41,7 +42,7 @@ fn find_clients_of_other_chains(
     let keys = lists.iter().flat_map(|signed| &signed.list.hosts).chain(&present.hosts);
     let hosts: Vec<_> = keys.map(|key| HostIdentity::from_public_key(*key).id).collect();
     // A client record that cannot be read must not hide the cluster's status.
-    let mut clients = token.clients().unwrap_or_default();
+    let mut clients = token.clients().inspect_err(Error::log).unwrap_or_default();
     clients.retain(|client| client.invited_until.is_none());
     clients.retain(|client| client.invited_by.is_some_and(|host| !hosts.contains(&host)));
     let mut names: Vec<_> = clients.into_iter().map(|client| client.name).collect();
@@ -56,7 +57,8 @@ pub(super) fn describe_steps_for_clients(token: &Token, view: &ClusterView) -> (
     let (start, service) = (Instant::now(), &ServiceConfig::default());
     loop {
         // The members have changed by now, so a damaged record must not fail the command.
-        let (lines, mut data) = describe_member_list(token, service).unwrap_or_default();
+        let (lines, mut data) =
+            describe_member_list(token, service).inspect_err(Failure::log).unwrap_or_default();
         let is_awaited = |name: &Value| view.hosts().any(|host| host.responds && *name == *host.name);
         let is_signed = !data["not_signed_by"].as_array().into_iter().flatten().any(is_awaited);
         match data["line"].take() {

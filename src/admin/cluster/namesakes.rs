@@ -2,6 +2,7 @@
 
 use super::report::MemberState;
 use std::time::Duration;
+use strongroom_base::error::Error;
 use strongroom_model::config::ClusterConfig;
 use strongroom_replication::status::ClusterObserver;
 use strongroom_token::{Member, Token};
@@ -16,7 +17,7 @@ pub fn find_namesakes<'a>(members: &'a [Member], of: &'a Member) -> impl Iterato
 
 /// Returns a warning that tells the members with a shared name apart by their state, if there are any.
 pub(super) fn describe_namesakes(token: &Token, etcd: &ClusterConfig) -> Option<String> {
-    let members = token.members().ok()?;
+    let members = token.members().inspect_err(Error::log).ok()?;
     let has_namesake = |member: &Member| find_namesakes(&members, member).next().is_some();
     members.iter().find(|member| has_namesake(member))?;
     let overview = ClusterObserver::new(token, etcd).ok()?.with_time_limit(STATUS_TIMEOUT).overview().ok()?;

@@ -272,7 +272,10 @@ fn observe_cluster(token: &Token, etcd: &ClusterConfig) -> Result<(Option<Cluste
         return Ok((None, true));
     }
     let observer = ClusterObserver::new(token, etcd);
-    let overview = observer.and_then(|observer| observer.with_time_limit(STATUS_TIMEOUT).overview()).ok();
+    let overview = observer
+        .and_then(|observer| observer.with_time_limit(STATUS_TIMEOUT).overview())
+        .inspect_err(Error::log)
+        .ok();
     let is_etcd_away = overview.as_ref().is_some_and(|overview| overview.unreachable.is_some());
     Ok((overview, is_etcd_away))
 }

@@ -27,7 +27,8 @@ impl Execute<ShowClusterStatus> for Host<'_> {
             false => wait_for_settled_overview(&mut observer),
         })?;
         // A damaged record must not hide the state of replication.
-        let member_list = describe_member_list(token, &self.config.service).unwrap_or_default();
+        let member_list =
+            describe_member_list(token, &self.config.service).inspect_err(Failure::log).unwrap_or_default();
         if !request.is_repeated {
             describe_namesakes(token, etcd).into_iter().for_each(|text| self.notice(text));
         }

@@ -31,10 +31,7 @@ impl DrainedService for Host<'_> {
         if command != ControlCommand::Show {
             self.token.audit_drain(self.access(), command == ControlCommand::Drain)?;
         }
-        let state = connection.server.control(command, &connection.caller.process);
-        // The service's log line would only repeat the report.
-        self.take_reasons();
-        Ok(state)
+        Ok(connection.server.control(command, &connection.caller.process))
     }
 
     fn show_progress(&mut self, line: &str) -> Result<(), Failure> {

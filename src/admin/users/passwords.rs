@@ -78,12 +78,12 @@ impl Execute<UseFormerPassword> for Host<'_> {
     fn execute(&mut self, UseFormerPassword { former }: UseFormerPassword) -> CommandResult {
         let name = self.acting()?.name.clone();
         self.token.link_keys_by_former_password(self.access(), &former).map_err(|error| {
-            match error.code() {
+            error.explain(|code| match code {
                 Code::PinIncorrect | Code::ActionProhibited => {
                     Failure::new("The former password did not decrypt any of this user's data.")
                 }
-                _ => error.into(),
-            }
+                _ => code.into(),
+            })
         })?;
         let sentence = format!("{name} can now access what was encrypted for this former password.");
         Ok(Output::message(sentence, json!({ "username": name })))
@@ -157,7 +157,7 @@ pub(super) fn list_programs_using_token(host: &Host<'_>, user: &str) -> Option<V
     let here = connected.into_iter().filter(|client| !client.is_remote && client.process != command);
     all.extend(here.map(|client| (client.program, client.process)));
     // List every client that the user may use, because its programs may be connected to another host, where we cannot see them.
-    let mut clients = host.token.clients().unwrap_or_default();
+    let mut clients = host.token.clients().inspect_err(Error::log).unwrap_or_default();
     if let Ok(Some(user)) = host.token.user(user) {
         clients.retain(|client| {
             client.users.is_empty()

@@ -243,7 +243,10 @@ fn send_approvals(
                         request.statement.host.name
                     ));
                 }
-                failure.get_or_insert(refusal);
+                failure = Some(match failure.take() {
+                    Some(first) => Failure::after(first, refusal),
+                    None => refusal,
+                });
             }
         }
     }

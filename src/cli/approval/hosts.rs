@@ -42,6 +42,7 @@ pub(crate) fn requests_of_all_hosts(context: &mut Context) -> Result<Vec<HostReq
         if hosts.is_empty() {
             return Err(failure);
         }
+        failure.log();
         queue_notice(format!("The requests at {label} are left out. {}", failure.message));
     }
     let unreadable: usize = hosts.iter().map(|host| host.list.unreadable).sum();

@@ -10,9 +10,8 @@ use crate::output::{CommandResult, Failure, failure, quoted, usage};
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
+use strongroom_base::error::Cause;
 use strongroom_base::hint::hint;
-use strongroom_base::notices::{queue_reason, take_reasons};
-use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_model::approval::acts;
 use strongroom_protocol::admin::requests::approvals::MAX_REQUEST_LIFETIME;
 
@@ -64,12 +63,8 @@ impl AskApproval {
         }
         context.begin_requesting()?;
         let outcome = arguments.command.run(context);
-        let needs_no_approval = outcome
-            .as_ref()
-            .err()
-            .is_none_or(|failure| has_reason(failure, ReleasedPhrase::NoApprovalNeeded));
-        // Whatever the command has logged about the act's failure is void if that has become a request.
-        let reasons = take_reasons();
+        let needs_no_approval =
+            outcome.as_ref().err().is_none_or(|failure| failure.is(Cause::NoApprovalNeeded));
         match context.finish_requesting(self.lifetime)? {
             Some(request) if command == "init" => {
                 Ok(request.describe_as_new().append_line("That command is the program that calls C_InitToken."))
@@ -79,10 +74,7 @@ impl AskApproval {
                 "This `{}` needs no approval, so no request was made; nothing was changed.", current_name(&name_as_typed(arguments))
             )
             .hint("run it without `approval request`. `strongroom approval policy` shows whether the officers have a quorum.")),
-            None => {
-                reasons.into_iter().for_each(queue_reason);
-                outcome
-            }
+            None => outcome,
         }
     }
 }
@@ -105,20 +97,9 @@ fn build_not_covered_error(command: &str) -> Failure {
         .hint("run it without `approval request`.")
 }
 
-/// Returns whether the token has refused for this cause.
-fn has_reason(failure: &Failure, cause: ReleasedPhrase<'_>) -> bool {
-    strongroom_base::notices::has_logged(|message| cause.is_stated_by(message))
-        || failure.causes.iter().any(|message| cause.is_stated_by(message))
-}
-
 /// Returns whether a command has failed because the token has no approved request for it.
 pub(crate) fn lacks_approval<T>(outcome: &Result<T, Failure>) -> bool {
-    outcome.as_ref().is_err_and(is_refusal_for_approval)
-}
-
-/// Like [`lacks_approval`], for a failure that is not yet a command's outcome.
-pub(crate) fn is_refusal_for_approval(failure: &Failure) -> bool {
-    has_reason(failure, ReleasedPhrase::ApprovalNeeded)
+    outcome.as_ref().is_err_and(|failure| failure.is(Cause::ApprovalNeeded))
 }
 
 /// Runs a command that is not being requested. If it lacks approval, says how to get it.
@@ -136,11 +117,11 @@ pub(crate) fn run_command(arguments: &Arguments, context: &mut Context) -> Comma
     }
     outcome.map_err(|refusal| match refusal.output.as_deref() {
         Some(_) => refusal,
-        None => explain_missing_approval(arguments, &refusal),
+        None => explain_missing_approval(arguments, refusal),
     })
 }
 
-fn explain_missing_approval(arguments: &Arguments, refusal: &Failure) -> Failure {
+fn explain_missing_approval(arguments: &Arguments, refusal: Failure) -> Failure {
     let command = &*arguments.line.command;
     let failure = if acts::is_requestable(command) {
         let line: Vec<_> = arguments.words.iter().map(|word| quoted(Path::new(word))).collect();
@@ -156,11 +137,7 @@ fn explain_missing_approval(arguments: &Arguments, refusal: &Failure) -> Failure
             .because(&refusal.message)
             .hint("carry out that step by itself, with the command that the reason names.")
     };
-    refusal
-        .causes
-        .iter()
-        .filter(|cause| ReleasedPhrase::ApprovalNeeded.is_stated_by(cause))
-        .fold(failure, Failure::because)
+    failure.after(refusal)
 }
 
 #[cfg(all(test, unix))]

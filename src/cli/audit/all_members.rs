@@ -1,12 +1,12 @@
 //! `--all-members`: logs in at each member of a cluster in turn, and accounts for every member that is left out.
 
 use crate::context::{Context, MemberHost};
-use crate::output::{CommandResult, Failure, FailureText, Output, failure, reasons};
+use crate::output::{CommandResult, Failure, FailureText, Output, failure, take_rendered_notices};
 use serde::Serialize;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Code, printable};
-use strongroom_base::notices::queue_reason;
+use strongroom_base::notices::queue_token_notice;
 use strongroom_protocol::admin::requests::AdminRequest;
 
 /// What the members have answered.
@@ -60,11 +60,13 @@ pub(super) fn ask_all_members<R: AdminRequest, T>(
         match answer {
             Ok(answer) => {
                 survey.answers.push(answer);
-                survey.notices.extend(reasons().iter().map(|notice| format!("{member}: {notice}")));
+                survey
+                    .notices
+                    .extend(take_rendered_notices().iter().map(|notice| format!("{member}: {notice}")));
             }
             Err(failure) if is_stopped && position == 0 => return Err(failure),
             Err(failure) => {
-                is_stopped |= failure.pkcs11_error == Some(Code::PinIncorrect.name());
+                is_stopped |= failure.pkcs11_error == Some(Code::PinIncorrect);
                 survey.add_failure(member, MemberOutcome::Failed, failure.to_single_line());
             }
         }
@@ -126,7 +128,7 @@ impl<T> MemberAnswers<T> {
 
     /// Returns `output`, or a failure that names the members that it lacks. `shown` is the failure's output.
     fn finish(self, output: Output, shown: impl FnOnce(Output) -> Output) -> CommandResult {
-        self.notices.into_iter().for_each(queue_reason);
+        self.notices.into_iter().for_each(|notice| queue_token_notice(notice, None));
         if self.failed.is_empty() {
             return Ok(output.with("failed", json!([])));
         }

@@ -38,15 +38,15 @@ pub(super) fn download_backup(
     let mut file = NewFile::create(&provisional, FileSensitivity::Secret)?;
     let records = receive(context, build_request(recipients), &mut file, &provisional)?;
 
-    let received =
-        BackupFile::from_file(file.read_back()?, &provisional).map_err(|_| build_damaged_error())?;
+    let received = BackupFile::from_file(file.read_back()?, &provisional)
+        .map_err(|error| build_damaged_error().caused_by(error))?;
     let (header, bytes) = (received.header.clone(), received.bytes);
     let made = header.created_at().filter(|_| received.is_intact()).ok_or_else(build_damaged_error)?;
     let path = out.map_or_else(|| name_in_folder(&header.label, made), Path::to_owned);
     file.commit_as(&path)?;
 
     let made = unix_seconds(made);
-    if let Err(failure) = context.administer(ConfirmBackup { made }) {
+    if let Err(failure) = context.administer(ConfirmBackup { made }).inspect_err(Failure::log) {
         let (reason, _) = failure.message_and_advice();
         queue_notice(format!(
             "The backup is complete, but the host may not have recorded it as its last one: {reason}."

@@ -7,7 +7,7 @@ use crate::progress::Progress;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use strongroom_admin::build_backup_creation_error;
-use strongroom_base::error::Code;
+use strongroom_base::error::{Code, Error};
 use strongroom_model::backup::Recipient;
 use strongroom_token::backup::{BackupDestination, CreatedBackup};
 use strongroom_token::{Access, Token};
@@ -52,10 +52,12 @@ pub(super) fn create_scheduled_backup(context: &mut Context) -> CommandResult {
     let on_progress = &mut |done, all| progress.update(done, all);
     let created = token.back_up_as_scheduled(ANONYMOUS_ACCESS, SystemTime::now(), on_progress);
     progress.finish();
-    let created = created.map_err(|error| match error.code() {
-        Code::ArgumentsBad => Failure::new("No backup was created.")
-            .hint("have an officer run `strongroom backup schedule --every 24h --recipient KEY`."),
-        _ => build_backup_creation_error(error),
+    let created = created.map_err(|error| {
+        error.explain(|code| match code {
+            Code::ArgumentsBad => Failure::new("No backup was created.")
+                .hint("have an officer run `strongroom backup schedule --every 24h --recipient KEY`."),
+            _ => build_backup_creation_error(Error::new(code)),
+        })
     })?;
     let pruned = token.prune_backups_as_scheduled(ANONYMOUS_ACCESS, SystemTime::now()).map_err(|_| {
         failure!("{} was created; old backups were not removed.", created.path.display())

@@ -13,7 +13,7 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_admin::clients::hosts::{build_trust_line, format_trust_command};
 use strongroom_admin::wording::{advise_on_damaged_token, format_move_aside};
-use strongroom_base::error::{Code, Error, without_error_logging};
+use strongroom_base::error::{Code, Error};
 use strongroom_base::hint::{Hint, hint};
 use strongroom_base::notices::queue_notice;
 use strongroom_keyfile::pem;
@@ -82,16 +82,19 @@ impl Run for Restore {
         let outcome = "nothing was restored, and nothing changed.";
         let refused = || failure!("{}: {outcome}", file.display());
         let unusable = |error| build_unusable_backup_error(file, error, outcome);
-        let failed = |error: Error| match (error.code(), scope) {
-            (Code::UserNotLoggedIn, _) => Failure::from(error),
-            // The token has already logged the cause and the remedy. Do not suggest `--force`, which may not help here.
-            (
-                Code::ActionProhibited | Code::ArgumentsBad,
-                RestoreScope::User(_) | RestoreScope::Key(_) | RestoreScope::Version(_),
-            ) => refused(),
-            (Code::ActionProhibited, _) if self.force || self.merge || !token.file_exists() => refused(),
-            _ => unusable(error),
+        let failed = |error: Error| {
+            error.explain(|code| match (code, scope) {
+                (Code::UserNotLoggedIn, _) => code.into(),
+                // The token gives the cause and the remedy. Do not suggest `--force`, which may not help here.
+                (
+                    Code::ActionProhibited | Code::ArgumentsBad,
+                    RestoreScope::User(_) | RestoreScope::Key(_) | RestoreScope::Version(_),
+                ) => refused(),
+                (Code::ActionProhibited, _) if self.force || self.merge || !token.file_exists() => refused(),
+                _ => unusable(Error::new(code)),
+            })
         };
+
         let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;
         let cluster = match (self.merge, self.new_cluster) {
             (true, _) => ClusterRestoreMode::Merge,
@@ -129,22 +132,32 @@ impl Run for Restore {
         let on_progress = &mut |done, all| progress.update(done, all);
         let restored = token.restore_backup(access, file, &secret, scope, options, on_progress);
         progress.finish();
-        let restored = restored.map_err(|error| match error.code() {
-            Code::DeviceMemory | Code::TokenWriteProtected | Code::FunctionFailed | Code::Pending
-                if self.merge && matches!(scope, RestoreScope::Whole) =>
-            {
-                failure!("{}: the merge has not finished, but may have stored some records.", file.display())
+        let restored = restored.map_err(|error| {
+            error.explain(|code| match code {
+                Code::DeviceMemory | Code::TokenWriteProtected | Code::FunctionFailed | Code::Pending
+                    if self.merge && matches!(scope, RestoreScope::Whole) =>
+                {
+                    failure!(
+                        "{}: the merge has not finished, but may have stored some records.",
+                        file.display()
+                    )
                     .hint("correct the cause above, and repeat the merge.")
-            }
-            // Either of the two may be the damaged one.
-            Code::DeviceError | Code::EncryptedDataInvalid if is_restorable(file, &secret) => match officer {
-                Some(_) => {
-                    build_unusable_token_error(token, Error::DeviceError).because("The backup is intact.")
                 }
-                None => refused().hint("the backup is intact: check the token's directory and its disk."),
-            },
-            Code::TokenNotRecognized if officer.is_none() => refused().hint(advise_on_unusable_seal(token)),
-            _ => failed(error),
+                // Either of the two may be the damaged one.
+                Code::DeviceError | Code::EncryptedDataInvalid if is_restorable(file, &secret) => {
+                    match officer {
+                        Some(_) => build_unusable_token_error(token, Error::DeviceError)
+                            .because("The backup is intact."),
+                        None => {
+                            refused().hint("the backup is intact: check the token's directory and its disk.")
+                        }
+                    }
+                }
+                Code::TokenNotRecognized if officer.is_none() => {
+                    refused().hint(advise_on_unusable_seal(token))
+                }
+                _ => failed(Error::new(code)),
+            })
         })?;
         if leaves_cluster {
             queue_notice(
@@ -189,10 +202,12 @@ fn build_token_mismatch_error(backup: &Path, token: &Path) -> Failure {
 
 /// Builds the error for an existing token that cannot be read, so that nothing can be restored over it.
 fn build_unusable_token_error(token: &Token, error: Error) -> Failure {
-    let condition =
-        if error == Error::DeviceError { "" } else { "correct the cause above. If that is not possible: " };
-    failure!("The existing token {} cannot be used; nothing was restored.", token.path().display())
-        .hint(Hint::from(condition) + advise_on_damaged_token(token))
+    error.explain(|code| {
+        let condition =
+            if code == Code::DeviceError { "" } else { "correct the cause above. If that is not possible: " };
+        failure!("The existing token {} cannot be used; nothing was restored.", token.path().display())
+            .hint(Hint::from(condition) + advise_on_damaged_token(token))
+    })
 }
 
 fn advise_on_unusable_seal(token: &Token) -> Hint {
@@ -207,7 +222,7 @@ fn advise_on_unusable_seal(token: &Token) -> Hint {
 }
 
 fn is_restorable(backup: &Path, secret: &BackupSecret) -> bool {
-    let contents = without_error_logging(|| verify_backup_file(backup, secret, &mut |_, _| {}));
+    let contents = verify_backup_file(backup, secret, &mut |_, _| {});
     contents.is_ok_and(|contents| !contents.undecodable.iter().any(|record| record.may_stop_restore()))
 }
 

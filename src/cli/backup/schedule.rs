@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use strongroom_base::directory::HeldPath;
-use strongroom_base::error::Code;
+use strongroom_base::error::{Code, Error};
 use strongroom_daemon::systemd::{
     HARDENING_LINES, format_exec_start, format_seal_credential_lines, format_token_directories,
     format_user_line,
@@ -118,7 +118,7 @@ impl ScheduleArgs {
         let token = context.require_ready_token()?;
         // An omitted option keeps its value, because a shorter retention deletes backups. A schedule that cannot be
         // decoded must still be replaceable.
-        let present = token.backup_schedule().ok().flatten();
+        let present = token.backup_schedule().inspect_err(Error::log).ok().flatten();
         let every_hours =
             self.every.or(present.as_ref().map(|old| old.every_hours)).unwrap_or(DEFAULT_INTERVAL_HOURS);
         let keep_days = self.keep_days.or(present.map(|old| old.keep_days)).unwrap_or(DEFAULT_KEEP_DAYS);
@@ -246,9 +246,11 @@ impl Run for Prune {
             None => token.backup_schedule()?.map_or(0, |schedule| schedule.keep_days).max(DEFAULT_KEEP_DAYS),
         };
         let pruned = token.prune_backups(officer.access(), &folder, keep_days, SystemTime::now());
-        let pruned = pruned.map_err(|error| match error.code() {
-            Code::UserNotLoggedIn => Failure::from(error),
-            _ => failure!("{}: not all old backups were removed.", folder.display()).hint(error.remedy()),
+        let pruned = pruned.map_err(|error| {
+            error.explain(|code| match code {
+                Code::UserNotLoggedIn => Failure::from(code),
+                _ => failure!("{}: not all old backups were removed.", folder.display()).hint(code.remedy()),
+            })
         })?;
         let names: Vec<_> = pruned.iter().map(|path| path.display().to_string()).collect();
         let message = match pruned.is_empty() {

@@ -49,6 +49,7 @@ impl Run for BackupVerify {
                 .or_else(|error| match error.code() {
                     // The damage may be the token's.
                     Code::DeviceError => verify_backup_file(file, &secret, on_progress).map(|contents| {
+                        error.log();
                         describe_contents(&contents, "refused: the current token cannot be used")
                     }),
                     _ => Err(error),
@@ -89,13 +90,14 @@ fn describe_contents(contents: &BackupContents, over: &str) -> CommandResult {
 }
 
 /// Builds the CLI error for a backup file that cannot be used. `consequence` completes the message, for example "no
-/// clone was created." The underlying cause is logged separately.
+/// clone was created."
 pub(crate) fn build_unusable_backup_error(file: &Path, error: Error, consequence: &str) -> Failure {
+    error.explain(|code| {
     if !file.exists() {
         return failure!("There is no backup {}.", file.display())
             .hint("run `strongroom backup list` to see the backups of this token.");
     }
-    let next = match error.code() {
+    let next = match code {
         Code::PinIncorrect => {
             let next = "use the passphrase that the backup was created with, or one of its recovery keys: `strongroom backup \
              list` shows its recipients.";
@@ -115,7 +117,8 @@ pub(crate) fn build_unusable_backup_error(file: &Path, error: Error, consequence
             "see the reason above; if the token has newer data than the backup, use --force to overwrite that data."
         }
         Code::DeviceMemory => "free some disk space, and try again.",
-        _ => error.remedy(),
+        _ => code.remedy(),
     };
     failure!("{}: {consequence}", file.display()).hint(next)
+})
 }

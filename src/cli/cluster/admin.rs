@@ -174,7 +174,7 @@ fn administer_elsewhere<R: AdminRequest<Reply = Output>>(
     };
     let mut outcome = context.at_member(host, run);
     for other in remaining.filter(|other| other.key != host.key) {
-        if lacks_approval(&outcome) && context.discard_refusal_if_requested_at(other) {
+        if lacks_approval(&outcome) && context.is_requested_at(other) {
             outcome = context.at_member(other, run);
         }
     }

@@ -91,10 +91,12 @@ impl Clone {
         file: &Path,
         name: &str,
     ) -> Result<(), Failure> {
-        let failed = |error: Error| match error.code() {
-            Code::ArgumentsBad => map_invalid_name_error(error),
-            Code::ActionProhibited => failure!("{}: no clone was created.", file.display()),
-            _ => build_unusable_backup_error(file, error, "no clone was created."),
+        let failed = |error: Error| {
+            error.explain(|code| match code {
+                Code::ArgumentsBad => map_invalid_name_error(Error::new(code)),
+                Code::ActionProhibited => failure!("{}: no clone was created.", file.display()),
+                _ => build_unusable_backup_error(file, Error::new(code), "no clone was created."),
+            })
         };
         let no_backup = |error| build_unusable_backup_error(file, error, "no clone was created.");
         let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;

@@ -111,9 +111,11 @@ pub(crate) fn initialize_token(
     password: &Secret,
 ) -> Result<&'static Token, Failure> {
     let (slot, token) = (context.slot()?, context.token()?);
-    token.initialize_with_policy(password, label, policy).map_err(|error| match error.code() {
-        Code::PinLenRange => wording::build_password_length_error(slot.min_pin_length),
-        _ => error.into(),
+    token.initialize_with_policy(password, label, policy).map_err(|error| {
+        error.explain(|code| match code {
+            Code::PinLenRange => wording::build_password_length_error(slot.min_pin_length),
+            _ => code.into(),
+        })
     })?;
     warn_about_colon(label);
     Ok(token)

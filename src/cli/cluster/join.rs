@@ -10,7 +10,6 @@ use serde_json::json;
 use std::io::{ErrorKind, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use strongroom_base::error::without_error_logging;
 use strongroom_base::hint::{Hint, hint};
 use strongroom_base::pasted::decode_pasted_bytes;
 use strongroom_base::text::read_small;
@@ -237,7 +236,7 @@ fn start_service(context: &mut Context, host: &mut HostSetup, name: &str) -> Com
     let control = ControlClient::of_token(token.path());
     host.wait_until("this host has not got its role in etcd", || {
         // Soon after a removal, etcd may have the token's record only with the removed host's signature.
-        without_error_logging(|| token.info()).map_err(|_| "it has not received the token's record")?;
+        token.info().map_err(|_| "it has not received the token's record")?;
         view = control.view().map_err(|error| error.to_string())?;
         check_role(&view).map_err(Into::into)
     })?;

@@ -129,10 +129,12 @@ fn init_cluster(context: &mut Context, name: Option<String>) -> CommandResult {
     if token.member_id()?.is_none() {
         require_unused_prefix(&etcd, token.id()?)?;
     }
-    token.create_cluster(officer.access(), &name).map_err(|error| match error.code() {
-        Code::ActionProhibited => Failure::new("This token is already a member of a cluster.")
-            .hint("run `strongroom cluster list` to see the members."),
-        _ => map_invalid_name_error(error),
+    token.create_cluster(officer.access(), &name).map_err(|error| {
+        error.explain(|code| match code {
+            Code::ActionProhibited => Failure::new("This token is already a member of a cluster.")
+                .hint("run `strongroom cluster list` to see the members."),
+            _ => map_invalid_name_error(Error::new(code)),
+        })
     })?;
     let sentence = hint!(
         "{name} is the first member of a new cluster.\nNext: `strongroom agent` on this host, as a service; \
@@ -260,8 +262,8 @@ pub(crate) fn await_approval<'a>(
         Failure::new("Nobody approved this host in time; nothing was created.")
             .hint("try again, with a longer --wait; the fingerprint will be different.")
     })?;
-    let joined = joining.decrypt_approval(&sealed).map_err(|_| {
-        Failure::new("The response is not from the expected cluster; nothing was created.").hint(
+    let joined = joining.decrypt_approval(&sealed).map_err(|error| {
+        Failure::new("The response is not from the expected cluster; nothing was created.").caused_by(error).hint(
             "find out who wrote to etcd: somebody tried to make this host join a token that they control.",
         )
     })?;

@@ -137,7 +137,11 @@ fn wait_until_sent(host: &HostSetup, token: &Token) -> Result<(), Failure> {
     let store = token.store()?;
     let mark = store.outbox_mark()?;
     host.wait_until("the new etcd does not have all records of this host yet", || {
-        match store.count_unreplicated_up_to(mark).map_err(|error| error.meaning().to_owned())? {
+        match store
+            .count_unreplicated_up_to(mark)
+            .inspect_err(Error::log)
+            .map_err(|error| error.meaning().to_owned())?
+        {
             0 => Ok(()),
             count => Err(WaitReason { text: format!("it lacks {count} records"), shows_progress: true }),
         }

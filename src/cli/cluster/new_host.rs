@@ -1,7 +1,7 @@
 //! The options and steps that `cluster create`, `join`, `migrate` and `start` share.
 
 use crate::context::Context;
-use crate::output::{Failure, reasons};
+use crate::output::{Failure, take_rendered_notices};
 use crate::progress::Progress;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -77,7 +77,9 @@ pub(super) fn prepare(context: &mut Context, options: &HostOptions) -> Result<Ho
 pub(super) fn launch(context: &mut Context, host: &mut HostSetup) -> Result<Started, Failure> {
     host.launch(|| {
         context.close();
-        reasons().iter().for_each(|notice| print_stderr(format_args!("strongroom: {notice}\n")));
+        take_rendered_notices()
+            .iter()
+            .for_each(|notice| print_stderr(format_args!("strongroom: {notice}\n")));
     })
 }
 

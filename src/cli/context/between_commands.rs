@@ -2,7 +2,6 @@
 
 use super::Context;
 use crate::output::{Failure, failure};
-use strongroom_base::error::without_error_logging;
 use strongroom_base::warning::print_stderr;
 use strongroom_client::admin::Placement;
 
@@ -19,7 +18,7 @@ impl Context {
             return Ok(());
         };
         // The response carries the host's current state.
-        let checked = without_error_logging(|| session.rules().and_then(|_| connection.begin_task()));
+        let checked = session.rules().and_then(|_| connection.begin_task());
         let Some(user) = user.filter(|_| checked.is_err() && session.is_closed()) else { return Ok(()) };
         let has_changed = self.changed_passwords.contains(&(self.slot_id(), user.clone()));
         if has_changed && self.options.identity.has_password(None, false) {
@@ -47,7 +46,7 @@ impl Context {
         if self.options.at_member.is_some() {
             return;
         }
-        if let Ok(Some(user)) = without_error_logging(|| session.current_user()) {
+        if let Ok(Some(user)) = session.current_user() {
             self.remote_logins.insert(self.slot_id(), user.name);
         }
         // A batch has changed these settings.

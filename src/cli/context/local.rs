@@ -10,17 +10,15 @@ use std::sync::Arc;
 use strongroom_admin::Host;
 use strongroom_admin::wording::advise_on_incomplete_token;
 use strongroom_base::codec::Field;
-use strongroom_base::error::{Code, Error};
-use strongroom_base::notices::has_logged;
+use strongroom_base::error::{Cause, Code, Error};
 use strongroom_base::real_path::real_path;
-use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
 use strongroom_model::token::{Role, UserListing};
 use strongroom_protocol::admin::envelope::Sink;
-use strongroom_protocol::admin::report::{Failure, Output, Report, failure};
-use strongroom_protocol::admin::requests::{self, RequestKind};
+use strongroom_protocol::admin::report::{Failure, Output, failure};
+use strongroom_protocol::admin::requests::RequestKind;
 use strongroom_session::Library;
 use strongroom_token::{Access, Login, Token};
 
@@ -135,10 +133,7 @@ impl Context {
     /// Corrects a report of damage if a file only failed to open, or if this host has joined a cluster and lacks the
     /// token's records.
     pub(crate) fn correct_report_of_damage(&mut self, failure: Failure) -> Failure {
-        if has_logged(|reason| {
-            reason.starts_with("CKR_") && ReleasedPhrase::UnopenedFile.is_stated_by(reason)
-        }) && !self.token_is_unreadable()
-        {
+        if failure.is(Cause::UnopenedFile) && !self.token_is_unreadable() {
             let message =
                 "One of the token's files cannot be opened. That does not mean that it is damaged.".into();
             return Failure { message, ..failure }.hint(
@@ -146,7 +141,7 @@ impl Context {
                  permissions of its directory.",
             );
         }
-        if failure.pkcs11_error != Some(Code::DeviceError.name()) || self.local_state.library.is_none() {
+        if failure.pkcs11_error != Some(Code::DeviceError) || self.local_state.library.is_none() {
             return failure;
         }
         let Some(advice) = self.token().ok().and_then(advise_on_incomplete_token) else { return failure };
@@ -161,8 +156,9 @@ impl Context {
     /// Fails if the slot has a token already, or one that cannot be read.
     pub(crate) fn ensure_no_token(&mut self) -> Result<(), Failure> {
         let token = self.token()?;
-        let unusable = |_| {
+        let unusable = |error| {
             Failure::new("A token already exists, but it cannot be used.")
+                .caused_by(error)
                 .hint("run `strongroom doctor` to find the cause.")
         };
         if token.info().map_err(unusable)?.serial.is_empty() {
@@ -217,22 +213,18 @@ impl Context {
         arguments: &[u8],
         session: Option<&Session>,
         sink: Sink<'_>,
-    ) -> Result<Report<T>, Failure> {
+    ) -> Result<T, Failure> {
         let path = self.require_existing_token()?.path();
         let (library, slot) = (self.library()?, self.slot_id());
         let session = session.map(Session::handle).transpose()?;
-        let report = Host::local(kind, library, slot, self.config()?, session, &mut |chunk| sink(chunk))?
-            .run(arguments);
-        let report = report.and_then(|report| requests::decode(&report, usize::MAX));
-        let mut report: Report<T> =
-            report.map_err(|fault| Error::GeneralError.because(format_args!("{}: {fault:?}", kind.name)))?;
-        // The request runs first, because the token logs why it cannot open its file.
-        if report.result.is_err()
-            && let Some((found, next)) = permission_denied::diagnose_unreadable_token(path)
-        {
-            report.result = Err(failure!("{found}.").hint(next));
-        }
-        Ok(report)
+        let result = Host::local(kind, library, slot, self.config()?, session, &mut |chunk| sink(chunk))?
+            .run_locally(arguments)
+            .map_err(|fault| Error::GeneralError.because(format_args!("{}: {fault:?}", kind.name)))?;
+        // The request runs first, because its error says why the token cannot open its file.
+        result.map_err(|failure| match permission_denied::diagnose_unreadable_token(path) {
+            Some((found, next)) => failure!("{found}.").hint(next).after(failure),
+            None => failure,
+        })
     }
 
     /// Stops using the former password of a user who has changed it, and says so in `output`.
@@ -265,8 +257,10 @@ impl Context {
 
 /// Builds the error for a token that cannot be opened or read. The library logs the underlying cause separately.
 pub(crate) fn build_unusable_token_error(token: &Token, error: Error) -> Failure {
-    if let Some((found, next)) = permission_denied::diagnose_unreadable_token(token.path()) {
-        return failure!("{found}.").hint(next);
-    }
-    strongroom_admin::wording::build_unusable_token_error(token, error)
+    error.explain(|code| {
+        if let Some((found, next)) = permission_denied::diagnose_unreadable_token(token.path()) {
+            return failure!("{found}.").hint(next);
+        }
+        strongroom_admin::wording::build_unusable_token_error(token, Error::new(code))
+    })
 }

@@ -2,10 +2,9 @@
 
 use super::{Context, MemberHost, accept_report};
 use crate::approval::request::lacks_approval;
-use crate::output::{self, Failure};
+use crate::output::Failure;
 use std::rc::Rc;
 use std::time::Duration;
-use strongroom_base::error::without_error_logging;
 use strongroom_client::admin::{Connection, Placement, Session};
 use strongroom_protocol::admin::requests::approvals::{
     BeginRequest, FinishRequest, ListRequests, RequestView,
@@ -69,7 +68,7 @@ impl Context {
             return outcome;
         };
         for host in self.members()?.iter().filter(|host| host.key != Some(asked)) {
-            if lacks_approval(&outcome) && self.discard_refusal_if_requested_at(host) {
+            if lacks_approval(&outcome) && self.is_requested_at(host) {
                 self.move_session_to(host)?;
                 outcome = run(self);
             }
@@ -77,18 +76,13 @@ impl Context {
         outcome
     }
 
-    /// Returns whether this host holds a request for the running command. If so, an earlier host's refusal is not shown.
-    pub(crate) fn discard_refusal_if_requested_at(&self, host: &MemberHost) -> bool {
+    /// Returns whether this host holds a request for the running command.
+    pub(crate) fn is_requested_at(&self, host: &MemberHost) -> bool {
         let connection = host.session.as_ref().ok().and_then(|session| session.connection());
-        let list = connection
-            .and_then(|connection| without_error_logging(|| send(connection, &ListRequests {}).ok()));
+        let list = connection.and_then(|connection| send(connection, &ListRequests {}).ok());
         let is_for_command =
             |request: &RequestView| request.statement.act.kind().commands.contains(&&*self.line.command);
-        let is_requested = list.is_some_and(|list| list.requests.iter().any(is_for_command));
-        if is_requested {
-            output::reasons();
-        }
-        is_requested
+        list.is_some_and(|list| list.requests.iter().any(is_for_command))
     }
 
     /// Replaces the command's session by one at this host, with the same person.

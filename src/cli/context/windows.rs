@@ -47,7 +47,7 @@ impl Context {
         _: &[u8],
         _: Option<&Session>,
         _: Sink<'_>,
-    ) -> Result<Report<T>, Failure> {
+    ) -> Result<T, Failure> {
         Err(self.not_enrolled())
     }
 

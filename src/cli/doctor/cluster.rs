@@ -8,6 +8,7 @@ use strongroom_admin::cluster::etcd_report::{
     describe_tolerance, list_critical_problems, list_etcd_problems,
 };
 use strongroom_admin::cluster::managed_etcd::START_SERVICE_ADVICE;
+use strongroom_base::error::Error;
 use strongroom_managed::control::ControlClient;
 use strongroom_managed::etcd::{check_program, find_program};
 use strongroom_operations::certificate::expiry;
@@ -43,6 +44,7 @@ fn check_etcd_program(check: String, token: &Token) -> Option<Finding> {
             "Remove `confine_etcd = false` from [slot.cluster] once the kernel has Landlock.",
         ),
         Err(problem) => {
+            problem.log();
             let (found, next) = problem.message_and_advice();
             Finding::error(check, found, next)
         }
@@ -79,14 +81,14 @@ fn check_clock(check: String, token: &Token) -> Option<Finding> {
 }
 
 fn check_outdated_members(check: String, token: &Token) -> Option<Finding> {
-    let older = versions::outdated(token).ok()?.older;
+    let older = versions::outdated(token).inspect_err(Error::log).ok()?.older;
     let found =
         format!("these members are too old to enforce all restrictions and locks: {}", older.join(", "));
     (!older.is_empty()).then(|| Finding::warning(check, found, OUTDATED_MEMBER_ADVICE))
 }
 
 fn check_cluster_connection(check: String, token: &Token) -> Option<Finding> {
-    token.member_id().ok().flatten()?;
+    token.member_id().inspect_err(Error::log).ok().flatten()?;
     let is_managed = token.config().managed_etcd().is_some();
     let status = "Run `strongroom cluster status` to see the state of all members.";
     let freshness = token.freshness();

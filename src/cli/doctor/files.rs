@@ -262,7 +262,7 @@ fn check_seal_key(check: String, slot: &SlotConfig) -> Finding {
 /// Reports seals (wrapped copies of the token's file key) that were tampered with, or left over from an interrupted
 /// seal key rotation.
 fn check_seals(check: String, token: &Token) -> Option<Finding> {
-    let all = token.seals().unwrap_or_default();
+    let all = token.seals().inspect_err(Error::log).unwrap_or_default();
     let numbers = |state: SealState| {
         let found = all.iter().filter(|seal| seal.state == state).map(|seal| seal.number.to_string());
         Some(found.collect::<Vec<_>>().join(", ")).filter(|numbers| !numbers.is_empty())
@@ -278,8 +278,13 @@ fn check_seals(check: String, token: &Token) -> Option<Finding> {
 
 /// Only another officer can reset an officer's password.
 fn check_single_officer(check: String, token: &Token) -> Option<Finding> {
-    let officers: Vec<_> =
-        token.users().ok()?.into_iter().filter(|user| user.role == Role::Officer).collect();
+    let officers: Vec<_> = token
+        .users()
+        .inspect_err(Error::log)
+        .ok()?
+        .into_iter()
+        .filter(|user| user.role == Role::Officer)
+        .collect();
     let [only] = &officers[..] else { return None };
     let found = format!(
         "{} is the only officer: if that password is lost, nobody can administer the token",
@@ -290,7 +295,7 @@ fn check_single_officer(check: String, token: &Token) -> Option<Finding> {
 
 /// Warns about users who are one failed attempt from lockout. pkcs11-provider refuses to log them in.
 fn check_near_lockout(check: String, token: &Token, max_failures: u32) -> Option<Finding> {
-    let users = token.users().unwrap_or_default();
+    let users = token.users().inspect_err(Error::log).unwrap_or_default();
     let near =
         users.iter().filter(|user| !user.locked && user.failures > 0 && user.failures + 1 == max_failures);
     let names: Vec<_> = near.map(|user| user.name.as_str()).collect();
@@ -307,6 +312,7 @@ fn check_near_lockout(check: String, token: &Token, max_failures: u32) -> Option
 /// Builds the finding for a token that cannot be opened. The cause is in the library's log, which `doctor` prints at
 /// the end of its output.
 fn report_unusable_token(check: String, token: &Token, error: Error) -> Finding {
+    error.log();
     let next = match error.code() {
         Code::DeviceError => advise_on_incomplete_token(token).unwrap_or(error.remedy()).to_owned(),
         _ => format!(

@@ -32,7 +32,10 @@ pub(crate) fn check_record_integrity(check: String, token: &Token) -> Finding {
             let first = report.faults.first().cloned().unwrap_or_default();
             Finding::error(check, format!("{} faults; the first: {first}", report.faults.len()), next)
         }
-        Err(error) => Finding::error(check, format!("the records cannot be read ({})", error.name()), next),
+        Err(error) => {
+            error.log();
+            Finding::error(check, format!("the records cannot be read ({})", error.name()), next)
+        }
     }
 }
 
@@ -49,6 +52,7 @@ fn check_transport_keys(check: String, token: &Token) -> Option<Finding> {
         match (token.find_unlimited_transport_keys(), token.count_private_rsa_public_keys()) {
             (Ok(keys), Ok(unexamined)) => (keys, unexamined),
             (Err(error), _) | (_, Err(error)) => {
+                error.log();
                 return Some(Finding::error(check, error.meaning(), "Run `strongroom verify`."));
             }
         };
@@ -73,7 +77,7 @@ fn check_transport_keys(check: String, token: &Token) -> Option<Finding> {
 fn check_unfinished_rotations(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
     const WEEK: Duration = Duration::from_secs(7 * 86_400);
     let week_ago = format_audit_timestamp(now.checked_sub(WEEK)?);
-    let mut pending = token.pending_versions().ok()?;
+    let mut pending = token.pending_versions().inspect_err(Error::log).ok()?;
     pending.retain(|version| version.since.as_ref().is_none_or(|since| *since < week_ago));
     let names = pending.iter().map(|version| {
         let since = version.since.as_deref().and_then(|since| since.get(..10));
@@ -90,8 +94,12 @@ fn check_unfinished_rotations(check: String, token: &Token, now: SystemTime) -> 
 /// Warns about keys that anyone can use without a login. pkcs11-tool creates such keys unless `--private` is passed.
 fn check_keys_usable_without_login(check: String, token: &Token) -> Option<Finding> {
     let anonymous = Access { login: None, write: false, session: 0 };
-    let of_class =
-        |class| token.find(anonymous, &vec![(CKA_CLASS, Value::Ulong(class))]).map_or(0, |found| found.len());
+    let of_class = |class| {
+        token
+            .find(anonymous, &vec![(CKA_CLASS, Value::Ulong(class))])
+            .inspect_err(Error::log)
+            .map_or(0, |found| found.len())
+    };
     let count: usize = [CKO_SECRET_KEY, CKO_PRIVATE_KEY].into_iter().map(of_class).sum();
     let found =
         format!("secret or private keys that anyone can use without a login (CKA_PRIVATE is false): {count}");
@@ -103,10 +111,10 @@ fn check_keys_usable_without_login(check: String, token: &Token) -> Option<Findi
 /// Reports private keys that Java's KeyStore does not list because they have no certificate. The check runs only if the
 /// token has private keys without a public key object, which indicates that Java generated them.
 pub(crate) fn check_keys_hidden_from_java(check: String, token: &Token) -> Option<Finding> {
-    if token.meets_public_certificates_profile().unwrap_or(true) {
+    if token.meets_public_certificates_profile().inspect_err(Error::log).unwrap_or(true) {
         return None;
     }
-    let hidden = token.find_keys_without_certificate().unwrap_or_default();
+    let hidden = token.find_keys_without_certificate().inspect_err(Error::log).unwrap_or_default();
     let ids: Vec<String> = hidden.iter().map(ToString::to_string).collect();
     let found = format!(
         "private keys that Java does not show, because no certificate has their CKA_ID: {}",
@@ -196,6 +204,7 @@ const WRONG_CLOCK_ADVICE: &str = "The system clock was wrong when the backup was
  backup is never removed automatically.";
 
 fn report_unreadable_directory(check: String, folder: &str, error: Error) -> Finding {
+    error.log();
     let next = "Run this as the user who creates the backups.";
     Finding::warning(check, format!("{folder} cannot be read ({})", error.name()), next)
 }
@@ -211,10 +220,11 @@ pub(crate) fn check_certificates(
 }
 
 fn check_mismatched_certificates(check: String, token: &Token) -> Option<Finding> {
-    let names = token.mismatched_certificates().ok()?.into_iter().map(|certificate| {
-        let shared = if certificate.shared_attribute == CKA_ID { "CKA_ID" } else { "label" };
-        format!("{} ({}, by {shared})", certificate.label, certificate.id)
-    });
+    let names =
+        token.mismatched_certificates().inspect_err(Error::log).ok()?.into_iter().map(|certificate| {
+            let shared = if certificate.shared_attribute == CKA_ID { "CKA_ID" } else { "label" };
+            format!("{} ({}, by {shared})", certificate.label, certificate.id)
+        });
     let names = abridge_names(names.collect());
     let found = format!("these certificates do not match the key that programs will pair them with: {names}");
     let next = "Import the certificate that matches the key, or on a clone replicate the key again. Delete the wrong \
@@ -242,7 +252,7 @@ pub(crate) fn check_client_expiry(check: String, token: &Token, now: SystemTime)
 
 /// Warns about clients that were enrolled without `--users`, and can therefore attempt to log in as any user.
 pub(crate) fn unrestricted(check: String, token: &Token) -> Option<Finding> {
-    let clients = token.clients().unwrap_or_default().into_iter();
+    let clients = token.clients().inspect_err(Error::log).unwrap_or_default().into_iter();
     let unrestricted = clients.filter(|client| client.users.is_empty() && !client.has_expired());
     let mut names: Vec<_> = unrestricted.map(|client| client.name).collect();
     names.sort();
@@ -257,8 +267,9 @@ pub(crate) fn unrestricted(check: String, token: &Token) -> Option<Finding> {
 /// Names the clients at which an officer can administer the token.
 pub(crate) fn administering(check: String, token: &Token) -> Option<Finding> {
     let mut names = Vec::new();
-    for client in token.clients().ok()?.iter().filter(|client| !client.has_expired()) {
-        let users = token.allowed_user_names(client).ok()?;
+    for client in token.clients().inspect_err(Error::log).ok()?.iter().filter(|client| !client.has_expired())
+    {
+        let users = token.allowed_user_names(client).inspect_err(Error::log).ok()?;
         if token.has_officer_among(&users) && !token.is_invitation_cancelled(client).ok()? {
             let state = if client.invited_until.is_some() { "invited; " } else { "" };
             names.push(format!("{} ({state}{})", client.name, users.join(", ")));
@@ -270,7 +281,7 @@ pub(crate) fn administering(check: String, token: &Token) -> Option<Finding> {
 }
 
 pub(crate) fn invited_hosts(check: String, token: &Token) -> Option<Finding> {
-    let invitations = token.open_invitations().ok()?;
+    let invitations = token.open_invitations().inspect_err(Error::log).ok()?;
     let names: Vec<_> = invitations.iter().map(|one| format!("{} (by {})", one.name, one.officer)).collect();
     let found = format!("these hosts can join, and then receive the whole token: {}", names.join(", "));
     let next = "If one is unexpected, lock its officer, or run `strongroom user logout` for them.";

@@ -88,7 +88,9 @@ fn check_socket(slot: &RemoteSlot) -> Vec<Finding> {
         // applications.
         Err(ConnectError::UnsupportedProtocol) => vec![answers],
         Err(cause) => {
-            let (found, next) = build_connection_error(slot, &cause).message_and_advice();
+            let failure = build_connection_error(slot, &cause);
+            failure.log();
+            let (found, next) = failure.message_and_advice();
             vec![Finding::error(name, found, next)]
         }
     }

@@ -4,6 +4,7 @@
 use super::Finding;
 use crate::host::control::send_control_request;
 use std::path::Path;
+use strongroom_base::error::Error;
 use strongroom_model::config::ResetPolicy;
 use strongroom_protocol::admin::wording::{format_count, format_timestamp};
 use strongroom_server::control::ControlCommand;
@@ -26,16 +27,19 @@ pub(super) fn check_two_person_control(
             findings.extend(list_openings(&name("open key"), token, socket));
         }
         Err(error) => {
+            error.log();
             findings.push(Finding::error(name("closed keys"), error.meaning(), "Run `strongroom verify`."))
         }
     }
-    findings.extend(token.emergency_count().ok().filter(|count| *count > 0).map(|count| {
-        Finding::warning(
-            name("emergency"),
-            format!("an officer has bypassed approval {}", format_count(count as usize, "time")),
-            "Check that each use was agreed: `strongroom audit list --event emergency`, on every host.",
-        )
-    }));
+    findings.extend(token.emergency_count().inspect_err(Error::log).ok().filter(|count| *count > 0).map(
+        |count| {
+            Finding::warning(
+                name("emergency"),
+                format!("an officer has bypassed approval {}", format_count(count as usize, "time")),
+                "Check that each use was agreed: `strongroom audit list --event emergency`, on every host.",
+            )
+        },
+    ));
     findings
 }
 
@@ -59,7 +63,7 @@ fn list_openings(check: &str, token: &Token, socket: &Path) -> Vec<Finding> {
 }
 
 fn check_quorum(check: String, token: &Token) -> Option<Finding> {
-    let quorum = token.registry().ok()?.quorum?;
+    let quorum = token.registry().inspect_err(Error::log).ok()?.quorum?;
     let found = format!("needs {} of {}", quorum.needs, quorum.approvers.join(", "));
     Some(match quorum.needs < quorum.approvers.len() {
         true => Finding::ok(check, found),
@@ -105,7 +109,7 @@ fn check_closed_keys(check: &str, keys: &[KeyMargin]) -> Vec<Finding> {
 
 /// Describes the token's password reset policy. Warns if it seems to keep an officer from users' keys, but cannot.
 pub(crate) fn describe_reset_policy(check: String, token: &Token) -> Option<Finding> {
-    let policy = token.reset_policy().ok()?;
+    let policy = token.reset_policy().inspect_err(Error::log).ok()?;
     let found = match policy {
         ResetPolicy::Keeps => "keeps: any one officer can give a user a new password, and then use that user's keys".to_owned(),
         ResetPolicy::Quorum { threshold } => format!(

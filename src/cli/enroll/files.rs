@@ -89,8 +89,9 @@ impl EnrolmentPlan {
         std::fs::create_dir_all(parent_directory(file)).map_err(map_write_error(file))?;
         let _lock = lock_directory(parent_directory(file));
         let exists = file.try_exists().map_err(map_write_error(file))?;
-        let config = if exists { Config::read(file) } else { Config::with_defaults() }.map_err(|_| {
+        let config = if exists { Config::read(file) } else { Config::with_defaults() }.map_err(|error| {
             Failure::new("The configuration cannot be used.")
+                .caused_by(error)
                 .hint("correct the configuration, or specify another with --config.")
         })?;
         let (slot, change) = match files::find_slot(&config.remote, wanted, invitation) {

@@ -123,7 +123,7 @@ fn find_unconfirmed_members(context: &mut Context, name: &str) -> Result<Option<
     let slots = context.config().map(|config| config.slots.clone()).unwrap_or_default();
     let mut all: Option<Vec<String>> = None;
     for slot in slots.iter().filter(|slot| slot.cluster.is_some()) {
-        let library = context.library().map_err(|_| Error::GeneralError)?;
+        let library = context.library().inspect_err(Failure::log).map_err(|_| Error::GeneralError)?;
         let token = library.token(slot.id)?;
         if token.user(name)?.is_some()
             && let Some(names) = token.unconfirmed_members()?

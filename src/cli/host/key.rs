@@ -20,7 +20,7 @@ impl ShowHostKey {
         let token = context.require_ready_token()?;
         if self.renew {
             let officer = context.log_in_officer(false)?;
-            token.renew_host_key(officer.access()).map_err(|error| match error.code() {
+            token.renew_host_key(officer.access()).map_err(|error| error.explain(|code| match code {
                 Code::ActionProhibited if token.member_id().is_ok_and(|member| member.is_some()) => {
                     Failure::new(
                         "This host is a member of a cluster, so its key cannot be renewed: the other members \
@@ -28,8 +28,8 @@ impl ShowHostKey {
                     )
                     .hint("remove this host with `strongroom cluster remove` on another member, and then join it again.")
                 }
-                _ => error.into(),
-            })?;
+                _ => code.into(),
+            }))?;
         }
         let fingerprint = token.host_identity()?.ok_or(Error::TokenNotRecognized)?.fingerprint();
         let line = build_trust_line(token, &context.config()?.service)?;

@@ -146,30 +146,30 @@ pub(crate) fn log_in(
         return Err(failure!("The password of {name} is empty, so it was not tried."));
     }
     let password = identity.add_second_factor(&session, &name, password)?;
-    session.login(role, &*name, password.clone()).map_err(|error| match error.code() {
-        Code::PinIncorrect if is_terminal_login => {
-            // The password stored by `strongroom login` is out of date. Discard it, so that later commands do not add
-            // more failed attempts.
-            context.end_terminal_login();
-            failure!("The password or second factor of {name} has changed since `strongroom login`. This terminal is logged out.")
-                .hint("run `strongroom login` with the new password.")
-        }
-        Code::PinIncorrect => {
-            if let Some(failure) = explain_missing_factor(&session, &name, &password) {
-                return failure;
+    session.login(role, &*name, password.clone()).map_err(|mut error| {
+        let failure = match error.code() {
+            Code::PinIncorrect if is_terminal_login => {
+                // The password stored by `strongroom login` is out of date. Discard it, so that later commands do not add
+                // more failed attempts.
+                context.end_terminal_login();
+                failure!("The password or second factor of {name} has changed since `strongroom login`. This terminal is logged out.")
+                    .hint("run `strongroom login` with the new password.")
             }
-            if session.connection().is_some() {
-                // A service gives no reasons before a login. Log the usual one, which also names the error in JSON.
-                error.code().log_cause(format_args!("user {name}"));
-            }
-            let is_named = identity.explicit_user_name().is_some();
-            build_wrong_password_error(&session, &name, role, is_named, source).unwrap_or_else(Failure::from)
-        }
-        Code::PinLocked if role == Role::Officer => build_locked_officer_error(&name),
-        Code::PinLocked => failure!("{name} is locked, by too many wrong passwords or by an officer.")
-            .hint(hint!("an officer can unlock the user: `strongroom user unlock {name}`; or set a new password: `strongroom \
-             user set-password {name}`.", name)),
-        _ => error.into(),
+            Code::PinIncorrect => explain_missing_factor(&session, &name, &password).unwrap_or_else(|| {
+                if session.connection().is_some() {
+                    // A service gives no reasons before a login. Add the usual one, which also names the error in JSON.
+                    error = Error::PinIncorrect.because(format_args!("user {name}"));
+                }
+                let is_named = identity.explicit_user_name().is_some();
+                build_wrong_password_error(&session, &name, role, is_named, source).unwrap_or_else(Failure::from)
+            }),
+            Code::PinLocked if role == Role::Officer => build_locked_officer_error(&name),
+            Code::PinLocked => failure!("{name} is locked, by too many wrong passwords or by an officer.")
+                .hint(hint!("an officer can unlock the user: `strongroom user unlock {name}`; or set a new password: `strongroom \
+                     user set-password {name}`.", name)),
+            _ => return error.into(),
+        };
+        failure.caused_by(error)
     })?;
     let password = Some(password).filter(|_| !is_terminal_login);
     if !context.interactive {

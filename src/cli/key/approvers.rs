@@ -116,11 +116,11 @@ impl SetApprovers {
     }
 
     fn explain_error(&self, error: Error) -> Failure {
-        match error.code() {
+        error.explain(|code| match code {
             Code::ActionProhibited => failure!("The approvers of {} were not changed.", self.key)
                 .hint("only the key's owner can change them, with the approval of the present ones."),
-            _ => error.into(),
-        }
+            _ => code.into(),
+        })
     }
 
     /// Lists the versions of the key that still have other approvers.

@@ -266,7 +266,7 @@ impl Run for SetAttribute {
             Some(selection) => selection.change(&session, KeyChange::Modify(vec![wanted.clone()])),
             None => session.modify(key, vec![wanted.clone()]),
         };
-        changed.map_err(|error| match error.code() {
+        changed.map_err(|error| error.explain(|code| match code {
 Code::KeyChanged => build_rotated_key_error(&self.key),
             Code::ActionProhibited => {
                 failure!("{} may not be changed by {}.", self.key, user.name)
@@ -280,8 +280,8 @@ Code::KeyChanged => build_rotated_key_error(&self.key),
             .hint(
                 "run `strongroom key info` to see the current value; to get a different value, create a new key.",
             ),
-            _ => error.into(),
-        })?;
+            _ => code.into(),
+        }))?;
         let (name, value) = (&self.name, &self.value);
         name_unchanged_parts(&session, key, &wanted, for_all);
         if wanted.0 == CKA_LABEL {
@@ -326,10 +326,12 @@ fn name_unchanged_parts(
 impl SetAttribute {
     /// Sets `CKA_TRUSTED` on a secret key that the officer cannot see, and therefore names by its ID.
     fn set_trust_by_id(&self, session: &Session, id: Id, trusted: bool) -> CommandResult {
-        session.trust(id, trusted).map_err(|error| match error.code() {
-            Code::ArgumentsBad => failure!("There is no secret key {}.", self.key)
-                .hint("the key's owner can look up its ID with `strongroom key info`."),
-            _ => error.into(),
+        session.trust(id, trusted).map_err(|error| {
+            error.explain(|code| match code {
+                Code::ArgumentsBad => failure!("There is no secret key {}.", self.key)
+                    .hint("the key's owner can look up its ID with `strongroom key info`."),
+                _ => code.into(),
+            })
         })?;
         let what = match trusted {
             true => "is now trusted, provided that it was generated in this token and was never extractable",

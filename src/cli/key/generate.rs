@@ -256,21 +256,21 @@ impl KeyPairOptions {
 
 /// Adds advice to the key generation errors that the user can fix.
 fn build_generation_error(error: Error) -> Failure {
-    match error.code() {
+    error.explain(|code| match code {
         Code::KeySizeRange => Failure::new("That key length is not supported; no key was created.")
             .hint("supported lengths are 16, 24 or 32 bytes for AES; 2048 to 8192 bits in steps of 128 for RSA; and up \
              to 64 KiB for a generic secret."),
         Code::ArgumentsBad => Failure::new("No key was created.")
             .hint("keys can be shared only with crypto users (CU); `strongroom user list` shows them."),
-        Code::AttributeValueInvalid => Failure::from(error)
+        Code::AttributeValueInvalid => Failure::from(code)
             .hint("correct the attribute named above; `strongroom user list` shows the users that a key can be shared \
              with."),
         Code::AttributeTypeInvalid | Code::AttributeReadOnly | Code::TemplateInconsistent => {
-            Failure::from(error)
+            Failure::from(code)
                 .hint("omit the attribute that this key type does not have, or that cannot be set.")
         }
-        _ => error.into(),
-    }
+        _ => code.into(),
+    })
 }
 
 /// Returns the `CKA_UNIQUE_ID` of a newly generated key.

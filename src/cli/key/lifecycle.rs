@@ -259,7 +259,9 @@ fn set_validity(
     let selected = only.select(session, key, found)?;
     let public_keys = if with_public { public_keys_of(session, &selected.keys)? } else { Vec::new() };
     let changes: Vec<_> = dates.iter().map(|(kind, date)| (*kind, Value::Date(date.0))).collect();
-    selected.change(session, KeyChange::Modify(changes.clone())).map_err(|error| match error.code() {
+    selected.change(session, KeyChange::Modify(changes.clone())).map_err(|error| {
+        error.explain(|code| {
+            match code {
         Code::TemplateInconsistent => {
             Failure::new("Nothing was changed: the start date is after the end date.")
                 .hint("specify both --from and --until.")
@@ -268,15 +270,20 @@ fn set_validity(
             .because(
                 "The end date of a replaced version can only be moved earlier, unless the key has approvers.",
             ),
-        _ => explain_key_change_error(session, found, error, key),
+        _ => explain_key_change_error(session, found, Error::new(code), key),
+    }
+        })
     })?;
     for public_key in public_keys {
-        session.modify(public_key, changes.clone()).map_err(|error| match error.code() {
-            Code::Pending => error.into(),
-            _ => {
-                failure!("The dates of {key} were changed, but not those of a public key. ({})", error.name())
-                    .hint("correct the cause, and repeat the command.")
-            }
+        session.modify(public_key, changes.clone()).map_err(|error| {
+            error.explain(|code| match code {
+                Code::Pending => code.into(),
+                _ => failure!(
+                    "The dates of {key} were changed, but not those of a public key. ({})",
+                    code.name()
+                )
+                .hint("correct the cause, and repeat the command."),
+            })
         })?;
     }
     if !with_public {

@@ -55,8 +55,9 @@ pub(crate) struct OaepHashes {
 
 /// Builds the error for a key whose attributes forbid the operation. It names the attribute responsible.
 pub(crate) fn build_not_allowed_error(error: Error, key: &str, other: &str, operation: &str) -> Failure {
-    let code = error.name();
-    match error.code() {
+    error.explain(|code| {
+
+    match code {
         Code::KeyFunctionNotPermitted => failure!(
             "{key} may not {operation}: its {operation} attribute is false, it also allows data operations such \
              as encrypt, or it is not currently usable. ({code})"
@@ -71,6 +72,7 @@ pub(crate) fn build_not_allowed_error(error: Error, key: &str, other: &str, oper
                 .hint("this attribute cannot be changed; if you need an exportable key, generate a new one with \
                  extractable=true.")
         }
-        _ => error.into(),
+        _ => code.into(),
     }
+})
 }

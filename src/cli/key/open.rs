@@ -167,6 +167,7 @@ impl Open {
             if held.is_empty() {
                 return Err(failure);
             }
+            failure.log();
             queue_notice(format!("The key will stay closed at {host}. {}", failure.message));
         }
         let missing = held.first().map(|held| held.request.missing.clone()).unwrap_or_default();
@@ -266,7 +267,9 @@ impl HeldOpening {
 }
 
 fn print_notices() {
-    output::reasons().iter().for_each(|notice| print_stderr(format_args!("strongroom: {notice}\n")));
+    output::take_rendered_notices()
+        .iter()
+        .for_each(|notice| print_stderr(format_args!("strongroom: {notice}\n")));
 }
 
 impl RequestedOpening {
@@ -333,7 +336,10 @@ fn sum_closings(
             (Ok(closed), _) => {
                 (openings, requests) = (openings + closed.openings, requests + closed.requests)
             }
-            (Err(failure), Some(host)) => failures.push(format!("{host}: {}", failure.message)),
+            (Err(failure), Some(host)) => {
+                failure.log();
+                failures.push(format!("{host}: {}", failure.message))
+            }
             (Err(failure), None) => return Err(failure),
         }
     }

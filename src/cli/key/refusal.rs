@@ -10,14 +10,14 @@ use strongroom_operations::key::names::argument;
 use strongroom_operations::key::state;
 
 pub(crate) fn build_key_change_error(error: Error, key: &str) -> Failure {
-    match error.code() {
+    error.explain(|code| match code {
         Code::ActionProhibited => failure!("Only the owner of {key} may do that; nothing was changed.")
             .hint("run `strongroom key list` to see the key's owner."),
         Code::ArgumentsBad | Code::AttributeValueInvalid => Failure::new("Nothing was changed.")
             .hint("only crypto users (CU) can own or use keys; `strongroom user list` shows all users."),
         Code::KeyChanged => build_rotated_key_error(key),
-        _ => error.into(),
-    }
+        _ => code.into(),
+    })
 }
 
 /// Builds the error for a rejected change to the key `found`. Unlike [`build_key_change_error`], it detects when the
@@ -29,7 +29,7 @@ pub(crate) fn explain_key_change_error(session: &Session, found: Handle, error: 
         state::read_bytes_attribute(session, found, CKA_STRONGROOM_APPROVERS)
             .is_ok_and(|lines| !lines.is_empty())
     };
-    match error.code() {
+    error.explain(|code| match code {
         // An approved change can be refused too, for example by a stale host.
         Code::ActionProhibited if is_own() && is_closed() => {
             failure!("The change to the closed key {key} was refused; nothing was changed.").hint(hint!(
@@ -44,8 +44,8 @@ pub(crate) fn explain_key_change_error(session: &Session, found: Handle, error: 
                     key = argument(key)
                 ))
         }
-        _ => build_key_change_error(error, key),
-    }
+        _ => build_key_change_error(Error::new(code), key),
+    })
 }
 
 pub(super) fn build_rotated_key_error(key: &str) -> Failure {

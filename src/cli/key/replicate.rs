@@ -1,12 +1,11 @@
 //! `key replicate`: copies a key to a clone of the token (a separate cluster created with `cluster clone`).
 
-use crate::approval::request::is_refusal_for_approval;
 use crate::context::{Context, LocalLogin};
 use crate::output::{CommandResult, Failure, Output, failure};
 use crate::replicate::{ReplicationDestination, map_replication_error, write_access};
 use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID, CKO_CERTIFICATE};
 use serde_json::json;
-use strongroom_base::error::{Error, printable};
+use strongroom_base::error::{Cause, Error, printable};
 use strongroom_model::Id;
 use strongroom_model::backup::parse_id;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_RETIRED, Value};
@@ -168,13 +167,16 @@ pub(crate) fn key(
 
 fn explain_related_error(key: &str, error: Error) -> Failure {
     let failure = failure!("{key} was replicated, but not all of its public keys and certificates.");
-    if error == Error::ActionProhibited && is_refusal_for_approval(&failure) {
-        return failure.hint(
+    if error.is(Cause::ApprovalNeeded) {
+        return failure.caused_by(error).hint(
             "an officer needs approval for each of them: request and run this command with that object's ID in place \
              of the key's. The key's owner can replicate them all without approval.",
         );
     }
-    failure.because(format!("{} ({})", error.meaning(), error.name())).hint("run the command again.")
+    failure
+        .because(format!("{} ({})", error.meaning(), error.name()))
+        .caused_by(error)
+        .hint("run the command again.")
 }
 
 fn class_name(related: &RelatedObject) -> &'static str {

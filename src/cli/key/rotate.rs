@@ -80,11 +80,9 @@ impl Rotate {
     fn request_rotation(&self, session: &Session, handle: Handle, mode: RotationMode) -> CommandResult {
         let (key, key_argument) = (&self.key, argument(&self.key));
         let outcome = session.rotate_key(handle, mode).map_err(|error| self.explain_error(error))?;
-        if matches!(outcome, RotationOutcome::KeyIsRetired) && !self.finish && session.connection().is_some()
-        {
-            // A service sends the token's reason only with an error, and this refusal arrives as an outcome.
-            Code::ActionProhibited.log_cause("a newer version has replaced this one");
-        }
+        // A service sends the token's reason only with an error, and this refusal arrives as an outcome.
+        let refusal = (matches!(outcome, RotationOutcome::KeyIsRetired) && !self.finish)
+            .then(|| Error::ActionProhibited.because("a newer version has replaced this one"));
         let (reason, advice) = match outcome {
             RotationOutcome::Rotated(report) => {
                 let is_closed = || matches!(read_approvers(session, handle), Ok(Some(_)));
@@ -127,7 +125,9 @@ impl Rotate {
                 ),
             ),
         };
-        Err(failure!("{reason}; nothing was changed.").hint(advice))
+        Err(refusal
+            .into_iter()
+            .fold(failure!("{reason}; nothing was changed.").hint(advice), Failure::caused_by))
     }
 
     fn ask_if_public_key_is_in_use(&self) -> Result<bool, Failure> {
@@ -145,13 +145,13 @@ impl Rotate {
     }
 
     fn explain_error(&self, error: Error) -> Failure {
-        match error.code() {
+        error.explain(|code| match code {
             Code::KeySizeRange => Failure::new(
                 "Nothing was changed: keys of this size can still be used, but no longer generated.",
             )
             .hint("generate a longer key with another label, and migrate your programs to it."),
-            _ => build_key_change_error(error, &self.key),
-        }
+            _ => build_key_change_error(Error::new(code), &self.key),
+        })
     }
 }
 

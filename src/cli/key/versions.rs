@@ -7,8 +7,8 @@ use super::refusal::build_rotated_key_error;
 use crate::output::{Failure, Output};
 use cryptoki_sys::{CKA_CLASS, CKA_LABEL, CKA_UNIQUE_ID, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
 use serde_json::json;
-use strongroom_base::error::{Code, Error, printable, without_error_logging};
-use strongroom_base::notices::{queue_notice, queue_reason, take_reasons};
+use strongroom_base::error::{Code, Error, printable};
+use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_model::key_change::{CHANGED_BY_ROTATION, KeyChange};
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
@@ -117,11 +117,7 @@ impl SelectedVersions {
                 self.scope
                     .apply_to(session)
                     .and_then(|()| self.change(session, change))
-                    .map_err(|_| Error::Pending)?;
-                // The first host's reason no longer applies.
-                let outdated = |message: &String| message.starts_with(Code::Pending.name());
-                take_reasons().into_iter().filter(|message| !outdated(message)).for_each(queue_reason);
-                Ok(())
+                    .map_err(|again| again.after(error).recode(Code::Pending))
             }
             changed => changed,
         }
@@ -191,9 +187,7 @@ impl OtherHalves {
             };
             halves.into_iter().filter(|half| is_left(*half)).map(name).collect()
         };
-        OtherHalves(without_error_logging(|| {
-            keys.iter().flat_map(|key| describe(*key).unwrap_or_default()).collect()
-        }))
+        OtherHalves(keys.iter().flat_map(|key| describe(*key).unwrap_or_default()).collect())
     }
 
     /// `remark` is empty, or further sentences with a space before them.

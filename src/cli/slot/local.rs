@@ -6,6 +6,7 @@ use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
 use crate::wording::describe_seal;
 use serde_json::json;
+use strongroom_base::error::Error;
 use strongroom_model::config::SlotConfig;
 use strongroom_token::Token;
 
@@ -15,7 +16,7 @@ pub(super) fn build_local_rows(context: &mut Context) -> Result<Vec<SlotRow>, Fa
 }
 
 fn build_local_row(slot: &SlotConfig, token: &Token) -> SlotRow {
-    let (state, info) = match token.info() {
+    let (state, info) = match token.info().inspect_err(Error::log) {
         Ok(info) if info.serial.is_empty() => ("not initialised", info),
         Ok(info) => ("active", info),
         Err(_) => ("unusable", Default::default()),

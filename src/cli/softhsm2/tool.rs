@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::ExitCode;
-use strongroom_base::error::with_reasons;
+use strongroom_base::error::{Error, Reason, printable};
 use strongroom_base::warning::print_stderr;
 use strongroom_crypto::Secret;
 use strongroom_softhsm2::configuration::DropInConfig;
@@ -32,9 +32,10 @@ pub(crate) fn run() -> ExitCode {
 
 /// Returns whether `step` succeeds, and otherwise prints its failure with the library's reason.
 fn explain_failure(step: impl FnOnce() -> Result<(), Failure>) -> bool {
-    let (Err(failure), mut reasons) = with_reasons(step) else { return true };
-    let reason =
-        reasons.pop().map(|(_, reason)| reason).filter(|reason| !strongroom_store::is_reported(reason));
+    let Err(mut failure) = step() else { return true };
+    let errors = std::mem::take(&mut failure.errors);
+    let reason = errors.iter().flat_map(Error::reasons).last().map(Reason::text);
+    let reason = reason.filter(|reason| !strongroom_store::is_reported(reason)).map(printable);
     print_stderr(format_args!("ERROR: {}\n", reason.into_iter().fold(failure, Failure::because).to_line()));
     false
 }

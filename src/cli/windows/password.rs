@@ -9,7 +9,6 @@ use crate::ignored;
 use crate::output::{CommandResult, Failure, Output, failure, usage};
 use serde_json::json;
 use std::io::{ErrorKind, Write};
-use strongroom_base::error::without_error_logging;
 use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
@@ -86,7 +85,7 @@ pub(crate) fn follow_password_change(context: &mut Context, name: &str, password
 /// Returns whether this account's programs reach the command's token through the provider. Another token may have a user
 /// of the same name.
 fn is_provider_slot(context: &mut Context) -> bool {
-    let config = windows_config::find().and_then(|file| without_error_logging(|| Config::read(&file)).ok());
+    let config = windows_config::find().and_then(|file| Config::read(&file).ok());
     let own = context.remote_slot().ok().flatten();
     own.is_some() && config.as_ref().and_then(machine::provider_slot) == own.as_ref()
 }

@@ -52,7 +52,7 @@ impl Connection {
     fn finish<T: Field>(&self, kind: &RequestKind, response: Result<Vec<u8>, Interruption>) -> Report<T> {
         let (address, command) = (self.address(), kind.command);
         let failure = match response.map(|report| requests::decode(&report, MAX_REPORT_ITEMS)) {
-            Ok(Ok(report)) => return report,
+            Ok(Ok(report)) => return Report::with_errors_rebuilt(report),
             Ok(Err(_)) => {
                 failure!("The service at {address} has answered `{command}`, but its report cannot be read.")
                     .hint("check whether the command has taken effect, and install the same version here and on the hosts.")

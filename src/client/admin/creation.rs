@@ -3,7 +3,7 @@
 
 use super::Session;
 use cryptoki_sys::{CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY};
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::Template;
 use strongroom_model::object::defaults::{apply_wrapping_pair_defaults, complete_template};
@@ -83,7 +83,9 @@ impl Session {
         }
         // The key's CKA_UNWRAP_TEMPLATE, which this protocol cannot read, may contradict a default.
         match unwrap(complete) {
-            Err(error) if error == Error::TemplateInconsistent => without_error_logging(|| unwrap(template)),
+            Err(error) if error == Error::TemplateInconsistent => {
+                unwrap(template).map_err(|again| if again == error { error } else { again })
+            }
             result => result,
         }
     }

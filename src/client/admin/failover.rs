@@ -146,19 +146,19 @@ impl FailoverSession {
             let request =
                 self.unanswered.front().filter(|_| !self.is_closed).ok_or(Error::DeviceRemoved)?.clone();
             let result = match self.read() {
-                Ok(LinkReply::Executed(result)) => result.map(Some),
-                Ok(LinkReply::NotUnderstood(DecodeError::Unknown(name))) if name == request.name => Ok(None),
-                Ok(LinkReply::NotUnderstood(fault)) => Err(self.host.link.build_protocol_error(&fault)),
                 // The key may be open at another host.
-                Ok(LinkReply::KeyClosed(reason)) => {
+                Ok(LinkReply::Executed(Err(error))) if error.is(Cause::KeyClosed) => {
                     closed_at.insert(self.host.index);
                     self.selector.discover();
                     if closed_at.len() < MAX_RESENDS && self.move_away(closed_at, Availability::Stale)? {
                         self.resend()?;
                         continue;
                     }
-                    Err(Error::KeyFunctionNotPermitted.caused_by(Cause::KeyClosed, reason))
+                    Err(error)
                 }
+                Ok(LinkReply::Executed(result)) => result.map(Some),
+                Ok(LinkReply::NotUnderstood(DecodeError::Unknown(name))) if name == request.name => Ok(None),
+                Ok(LinkReply::NotUnderstood(fault)) => Err(self.host.link.build_protocol_error(&fault)),
                 Ok(LinkReply::Declined) => {
                     self.recover_from_decline()?;
                     continue;

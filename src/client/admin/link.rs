@@ -7,12 +7,12 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
 use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, DecodeLimits, DecodeResult, Field, Fields, Reader};
-use strongroom_base::error::{Cause, Code, Error, Reasons, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::config::Address;
 use strongroom_protocol::admin::calls::CallRequest;
 use strongroom_protocol::admin::{ADMIN_PROTOCOL_BYTE, RESUME_MESSAGE_NAME, frame};
-use strongroom_protocol::native::is_closed_key_reason;
 use strongroom_protocol::notice::{Availability, HostNotice};
+use strongroom_protocol::reasons::rebuild_error;
 use strongroom_protocol::receive_buffer::ReceiveBuffer;
 
 pub(crate) struct Link {
@@ -29,8 +29,6 @@ pub(crate) struct Link {
 /// A host's response to one request.
 pub(crate) enum LinkReply<T> {
     Executed(Result<T>),
-    /// A key is not open at this host. The reason has not been logged.
-    KeyClosed(String),
     /// The host did not execute the request, because its state is worse than the client has accepted.
     Declined,
     /// The host does not know a name in the request, or the response cannot be decoded.
@@ -149,9 +147,6 @@ impl Link {
     pub(super) fn result_of<T>(&self, reply: io::Result<LinkReply<T>>) -> Result<T> {
         match reply {
             Ok(LinkReply::Executed(result)) => result,
-            Ok(LinkReply::KeyClosed(reason)) => {
-                Err(Error::KeyFunctionNotPermitted.caused_by(Cause::KeyClosed, reason))
-            }
             Ok(LinkReply::Declined) => Err(Error::TokenNotPresent),
             Ok(LinkReply::NotUnderstood(fault)) => Err(self.build_protocol_error(&fault)),
             Err(error) => Err(self.build_lost_error(&error)),
@@ -177,8 +172,7 @@ impl Link {
     }
 }
 
-/// Decodes a response into its value or its error. For an error, also logs the reasons that the server sent, except
-/// that a key is closed.
+/// Decodes a response into its value or its error.
 fn decode_result<T>(
     response: &mut Fields<'_>,
     take: impl Fn(&mut Fields<'_>) -> DecodeResult<T>,
@@ -186,19 +180,11 @@ fn decode_result<T>(
     if let Some(name) = response.take::<Option<String>>("unknown")? {
         return Err(DecodeError::Unknown(name));
     }
-    if let Some(error) = response.take::<Option<Code>>("error")?.map(Error::new) {
-        let reasons: Option<Reasons> = response.take("reasons")?;
-        let is_flagged = response.take::<Option<bool>>("closed")? == Some(true);
-        let mut reply = LinkReply::Executed(Err(error.clone()));
-        let may_be_closed = error == Error::KeyFunctionNotPermitted;
-        for (error, reason) in reasons.unwrap_or_default() {
-            if may_be_closed && is_closed_key_reason(is_flagged, error, &reason) {
-                reply = LinkReply::KeyClosed(reason);
-            } else {
-                error.log_cause(reason);
-            }
-        }
-        return Ok(reply);
+    if let Some(code) = response.take::<Option<Code>>("error")? {
+        let reasons: Option<Vec<(Code, String)>> = response.take("reasons")?;
+        let is_key_closed = response.take::<Option<bool>>("closed")? == Some(true);
+        let reasons = reasons.iter().flatten().map(|(code, text)| (*code, &**text));
+        return Ok(LinkReply::Executed(Err(rebuild_error(code, is_key_closed, reasons))));
     }
     Ok(LinkReply::Executed(Ok(take(response)?)))
 }

@@ -3,7 +3,7 @@
 
 use super::Connection;
 use std::collections::VecDeque;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::{AttributeType, Template};
@@ -147,7 +147,7 @@ impl Connection {
                 }
                 // If this fails, the connection is closed, and `receive` reports that for each group.
                 if !requests.is_empty() {
-                    let _ = self.send(&requests);
+                    let _ = self.send(&requests).inspect_err(Error::log);
                 }
             }
             let Some(group) = in_flight.pop_front() else { return results };

@@ -24,7 +24,7 @@ use cryptoki_sys::*;
 use smallvec::SmallVec;
 use std::cmp::Ordering;
 use strongroom_base::AllocationCheck;
-use strongroom_base::error::{Code, Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_protocol::function::{Class, Function, OperationSet, OperationStep, Retry, VERIFY_SIGNATURE};
 use strongroom_protocol::native::{MessageWriter, Request};
@@ -59,8 +59,8 @@ struct RoundTrip {
     signature_length: Option<u64>,
     /// Whether the host has begun an encryption with an all-zero IV, instead of replacing that IV.
     uses_zero_iv: bool,
-    /// The host's reason, if the call failed because its key is not open there.
-    closed_key_reason: Option<String>,
+    /// Why the host has refused the call, or the replay of its operation.
+    refusal: Option<Error>,
 }
 
 impl RoundTrip {
@@ -89,7 +89,7 @@ impl RoundTrip {
                 let (response, had_failed) = (Response::parse(message)?, self.replay.error.is_some());
                 self.replay.check_response(index, &response)?;
                 if !had_failed && self.replay.error.is_some() {
-                    self.closed_key_reason = response.closed_key_reason();
+                    self.refusal = Some(response.error());
                 }
             }
             (Ordering::Less, Err(error)) => {
@@ -123,18 +123,17 @@ impl RoundTrip {
             return Ok(());
         }
         deliver(response)?;
-        response.log_reasons();
-        self.closed_key_reason = response.closed_key_reason();
+        self.refusal = (response.code != CKR_OK).then(|| response.error());
         (self.code, self.has_trailer) = (response.code, response.trailer.is_some());
         self.status = response.trailer.as_ref().and_then(|trailer| trailer.status);
         self.signature_length = response.trailer.as_ref().and_then(|trailer| trailer.signature_length);
         self.uses_zero_iv = call.has_zero_iv && self.code == CKR_OK && response.output().next().is_none();
         if self.code == CKR_HOST_MEMORY && !self.has_trailer {
-            Code::HostMemory.log_cause(format_args!(
+            self.refusal = Some(Error::HostMemory.because(format_args!(
                 "the service cannot accept a request of {} bytes; if that exceeds its request_mib, pass the data in \
                  smaller parts",
                 request.len()
-            ));
+            )));
         }
         let stays_active = self.status.is_none_or(|status| status.active != 0);
         if call.affects_operations && stays_active && response.body.len() <= MAX_JOURNALED_RESPONSE_LENGTH {
@@ -203,14 +202,16 @@ impl Slot {
         let result = result?;
         call.application = result.application;
         let code = exchange.replay.error_code_if_replay_failed(call).unwrap_or(exchange.code);
-        if let Some(reason) = exchange.closed_key_reason.take() {
-            if code == CKR_KEY_FUNCTION_NOT_PERMITTED
-                && let Some(other_host) =
-                    self.redirect_from_closed_key(call, route.host, exchange.replay.operations)?
-            {
-                return Err(CallError::ClosedKey { other_host });
-            }
-            Code::KeyFunctionNotPermitted.log_cause(reason);
+        if code == CKR_KEY_FUNCTION_NOT_PERMITTED
+            && exchange.refusal.as_ref().is_some_and(|refusal| refusal.is(Cause::KeyClosed))
+            && let Some(other_host) =
+                self.redirect_from_closed_key(call, route.host, exchange.replay.operations)?
+        {
+            return Err(CallError::ClosedKey { other_host });
+        }
+        if let Some(refusal) = exchange.refusal.take() {
+            // The call may end with the code of an earlier host, at which it is pending.
+            call.refusal = Some(call.refusal.take().into_iter().fold(refusal, Error::after));
         }
         let uses_zero_iv = exchange.uses_zero_iv;
         self.update_state_from_round_trip(call, route.host, exchange, own, result.write_token);
@@ -226,7 +227,7 @@ impl Slot {
         // The host says that the user is not logged in, so check whether the login has ended. Skip this for
         // C_GetSessionInfo, because `verify_login` calls that function and would recurse.
         if code == CKR_USER_NOT_LOGGED_IN && call.function != Function::C_GetSessionInfo {
-            let _ = self.verify_login(call.session, Some(route.host));
+            let _ = self.verify_login(call.session, Some(route.host)).inspect_err(Error::log);
         }
         Ok(code)
     }
@@ -402,9 +403,6 @@ impl OperationReplay {
             return Err(Error::DataInvalid);
         }
         if !expected.map_or(response.code == CKR_OK, |first| first == response_checksum(response.body)) {
-            if operation & self.essential != 0 && self.error.is_none() {
-                response.log_reasons();
-            }
             self.mark_failed(
                 operation,
                 if response.code == CKR_OK { CKR_DEVICE_ERROR } else { response.code },

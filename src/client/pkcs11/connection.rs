@@ -64,6 +64,17 @@ pub(crate) enum CallError {
     Refused(Error),
 }
 
+impl CallError {
+    /// Logs the reasons, for a caller that continues without the response.
+    pub(crate) fn log(&self) {
+        if let CallError::Unreachable(error) | CallError::OutcomeUnknown(error) | CallError::Refused(error) =
+            self
+        {
+            error.log();
+        }
+    }
+}
+
 impl From<Error> for CallError {
     fn from(error: Error) -> CallError {
         CallError::Refused(error)

@@ -16,7 +16,7 @@ use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Code, Error, Result};
+use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_protocol::function::Function;
 use strongroom_protocol::native::{MessageWriter, Request};
@@ -200,7 +200,7 @@ impl Slot {
         let mut call = Call::new(Function::C_Login, request, Some(session));
         let code = self.execute_with_prefetch(&mut call, &mut |_| Ok(()))?;
         if code != CKR_OK {
-            return Err(Error::of(code));
+            return Err(call.into_error(code));
         }
         if let Some(ClientLogin { sealed: Some(sealed), .. }) = &mut locked(&self.state).login {
             Arc::make_mut(sealed).without_pin = sealed.open(PresentedPin::of(&call.request));
@@ -392,7 +392,7 @@ impl Slot {
             }
             _ if state.login.as_ref().is_some_and(|now| now.number == login.number) => {
                 state.end_login(true);
-                Code::UserNotLoggedIn.log_cause(LOGIN_LOST_MESSAGE);
+                Error::UserNotLoggedIn.because(LOGIN_LOST_MESSAGE).log();
             }
             _ => {}
         }
@@ -410,7 +410,7 @@ impl Slot {
             let Some(application) = application.filter(|one| one.login.is_some()) else { continue };
             // Ignore errors: a failure means that the host has already discarded this client's state, including the
             // login.
-            let _ = self.sync_login_to_host(application.id);
+            let _ = self.sync_login_to_host(application.id).inspect_err(CallError::log);
         }
         self.hosts.pools.iter().for_each(ConnectionPool::close_resumable_login_connections);
     }
@@ -483,11 +483,13 @@ impl Slot {
         {
             let mut call =
                 Call::new(Function::C_GetSessionInfo, build_session_info_request(0), Some(session));
-            let _ = self.attempt_call(
-                &mut call,
-                Route { host, needs_objects: false, tolerance: Tolerance::RunningWork },
-                &mut read,
-            );
+            let _ = self
+                .attempt_call(
+                    &mut call,
+                    Route { host, needs_objects: false, tolerance: Tolerance::RunningWork },
+                    &mut read,
+                )
+                .inspect_err(CallError::log);
         }
         if is_public == Some(true) {
             self.mark_login_lost(number);

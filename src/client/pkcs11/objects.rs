@@ -282,11 +282,9 @@ impl Slot {
             return;
         };
         // Ignore errors: a failure means that the host has already discarded this client's state, including the object.
-        let _ = self.send_cleanup(
-            id,
-            &[build_request(Function::C_DestroyObject, vec![anchor, handle], 0)],
-            |_| {},
-        );
+        let _ = self
+            .send_cleanup(id, &[build_request(Function::C_DestroyObject, vec![anchor, handle], 0)], |_| {})
+            .inspect_err(CallError::log);
     }
 
     /// Restores on a host all session objects that are missing or outdated there. `application` identifies this

@@ -95,6 +95,7 @@ impl Slot {
             );
             (again.host, again.uses_session_object) = (Some(host), call.uses_session_object);
             code = self.call(&mut again, deliver)?;
+            call.refusal = again.refusal;
         }
         if code == CKR_OK {
             locked(&self.state).session(number)?.operations.restore(&saved.operations);
@@ -146,9 +147,9 @@ impl Slot {
         match returned? {
             CKR_OK => Ok((host_index_of_application(call.application), bytes)),
             // The key handle was valid when the state was saved, so report that the key has changed.
-            CKR_KEY_HANDLE_INVALID => Err(Error::KeyChanged),
-            CKR_DEVICE_ERROR => Err(Error::SavedStateInvalid),
-            code => Err(Error::of(code)),
+            CKR_KEY_HANDLE_INVALID => Err(call.into_error(CKR_KEY_CHANGED)),
+            CKR_DEVICE_ERROR => Err(call.into_error(CKR_SAVED_STATE_INVALID)),
+            code => Err(call.into_error(code)),
         }
     }
 }

@@ -35,7 +35,7 @@ fn build_close_request(remote: RemoteSession) -> Request<'static> {
 /// Returns the session handle from a response to C_OpenSession.
 fn opened_handle(response: &Response<'_>) -> Result<u64> {
     let handle = response.word_at(PLACEHOLDER_BUFFER_ADDRESS).filter(|_| response.code == CKR_OK);
-    handle.ok_or(Error::of(response.code))
+    handle.ok_or_else(|| response.error())
 }
 
 impl Slot {
@@ -162,12 +162,7 @@ impl Slot {
             known.map_or(Destination::Host(host), Destination::Application),
             CallOptions { is_repeatable: true, ..CallOptions::default() },
             &requests,
-            |response| {
-                if handles.is_empty() {
-                    response.log_reasons();
-                }
-                handles.push(opened_handle(response));
-            },
+            |response| handles.push(opened_handle(response)),
         )?;
         let (state, mut handles) = (&mut *locked(&self.state), handles.into_iter());
         if known.is_none() {
@@ -199,10 +194,11 @@ impl Slot {
         let requests = if is_first { self.build_open_requests(None, &SPARES) } else { Vec::new() };
         let mut handles = Vec::new();
         let read = |response: &Response<'_>| handles.push(opened_handle(response));
-        let application = match self.send_requests(Destination::Host(host), &requests, read) {
-            Ok(application) => application,
-            Err(error) => return matches!(error, CallError::Declined(_)),
-        };
+        let application =
+            match self.send_requests(Destination::Host(host), &requests, read).inspect_err(CallError::log) {
+                Ok(application) => application,
+                Err(error) => return matches!(error, CallError::Declined(_)),
+            };
         let (state, mut handles) = (&mut *locked(&self.state), handles.into_iter());
         if let Some(Ok(anchor)) = handles.next() {
             state.set_anchor(application, anchor);
@@ -228,7 +224,7 @@ impl Slot {
     pub(crate) fn replace_remote_session(&self, remote: RemoteSession, flags: CK_FLAGS) {
         let (requests, mut last) = ([build_close_request(remote), self.build_open_request(flags)], None);
         let read = |response: &Response<'_>| last = Some(opened_handle(response));
-        if self.send_cleanup(remote.application, &requests, read).is_ok() {
+        if self.send_cleanup(remote.application, &requests, read).inspect_err(CallError::log).is_ok() {
             locked(&self.state).add_opened_spares(remote.application, &[flags], last.into_iter());
         }
     }
@@ -239,7 +235,7 @@ impl Slot {
         remotes.sort_unstable_by_key(|remote| remote.application);
         for at_host in remotes.chunk_by(|one, other| one.application == other.application) {
             let requests: Vec<_> = at_host.iter().copied().map(build_close_request).collect();
-            let _ = self.send_cleanup(at_host[0].application, &requests, |_| {});
+            let _ = self.send_cleanup(at_host[0].application, &requests, |_| {}).inspect_err(CallError::log);
         }
     }
 
@@ -253,7 +249,9 @@ impl Slot {
             if let Some(application) = service.current_application()
                 && !service.send_without_waiting(application, message.written())
             {
-                let _ = self.send_cleanup(application, std::slice::from_ref(&close), |_| {});
+                let _ = self
+                    .send_cleanup(application, std::slice::from_ref(&close), |_| {})
+                    .inspect_err(CallError::log);
             }
             service.close_resumable_login_connections();
         }

@@ -103,7 +103,11 @@ impl Attempts {
             }
         };
         self.is_elsewhere = false;
-        match self.next_delay(situation) {
+        let delay = self.next_delay(situation);
+        if delay.is_some() || self.is_pending {
+            error.log();
+        }
+        match delay {
             // The host that has the pending change would report a repetition as complete.
             Some(delay) if self.is_pending => self.repeat_elsewhere(delay),
             Some(delay) => Decision::Repeat(delay),

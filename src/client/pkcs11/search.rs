@@ -49,7 +49,8 @@ impl Slot {
             match self.fetch_all_results(call, number) {
                 Ok(found) => break found,
                 Err(CallError::Refused(error)) => return Err(error),
-                Err(_) => {
+                Err(missed) => {
+                    missed.log();
                     let delay =
                         attempts.next_delay(self.situation(host_index_of_application(call.application)));
                     std::thread::sleep(delay.ok_or(Error::DeviceRemoved)?);

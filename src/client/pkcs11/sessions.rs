@@ -184,8 +184,14 @@ impl Slot {
             match self.open_checked_remote_session(flags, self.hosts.preferred_host()) {
                 Ok(remote) => break Some(remote),
                 Err(CallError::Refused(error)) => return Err(error),
-                Err(_) if self.hosts.selector.with_table(|table| table.breaker.has_responded) => break None,
-                Err(_) if failures + 1 < self.hosts.selector.count() => failures += 1,
+                Err(missed) if self.hosts.selector.with_table(|table| table.breaker.has_responded) => {
+                    missed.log();
+                    break None;
+                }
+                Err(missed) if failures + 1 < self.hosts.selector.count() => {
+                    missed.log();
+                    failures += 1;
+                }
                 Err(CallError::Unreachable(error) | CallError::OutcomeUnknown(error)) => return Err(error),
                 Err(_) => return Err(Error::DeviceRemoved),
             }

@@ -109,6 +109,8 @@ pub struct Call<'a> {
     pub uses_session_object: bool,
     /// An error in the call's arguments, which applies regardless of the session's state.
     pub argument_error: Option<Code>,
+    /// Why hosts have refused the call. It returns their code as a number, because a newer host may have added that code.
+    pub refusal: Option<Error>,
     /// The index of the host that the next attempt must go to. If `None`, the normal routing rules choose the host.
     pub(crate) host: Option<HostIndex>,
     /// The hosts that have refused the call because its key is not open there.
@@ -136,6 +138,7 @@ impl<'a> Call<'a> {
             leaves_keys_unchanged: false,
             uses_session_object: false,
             argument_error: None,
+            refusal: None,
             host: None,
             closed_at: HostSet::NONE,
             interrupted: Vec::new(),
@@ -143,6 +146,11 @@ impl<'a> Call<'a> {
             follow_up: None,
             follow_up_response: Vec::new(),
         }
+    }
+
+    /// Returns the error with this code, and the hosts' reasons.
+    pub(crate) fn into_error(self, code: CK_RV) -> Error {
+        self.refusal.into_iter().fold(Error::of(code), Error::after)
     }
 
     /// Returns whether the call uses its session's operation or search state on the host. Only one such call may run at
@@ -385,16 +393,18 @@ impl Slot {
             }
             Decision::GiveUp(error) => {
                 return Some(Err(self.give_up(if call.session.is_some() {
-                    Error::DeviceRemoved
+                    error.recode(Code::DeviceRemoved)
                 } else {
                     error
                 })));
             }
             Decision::OutcomeUnknown(error) => {
-                return Some(Err(Error::DeviceError.because(format_args!(
-                    "{} got no response, so the service may or may not have executed it: {error}",
-                    call.function.name()
-                ))));
+                return Some(Err(Error::DeviceError
+                    .because(format_args!(
+                        "{} got no response, so the service may or may not have executed it: {error}",
+                        call.function.name()
+                    ))
+                    .after(error)));
             }
         }
         None

@@ -9,7 +9,6 @@ use crate::transport::identity::{self, ClientIdentity};
 use crate::transport::tls::TlsAuthError;
 use std::sync::Arc;
 use strongroom_base::codec::{DecodeResult, Fields};
-use strongroom_base::error::without_error_logging;
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_protocol::admin::calls::CallRequest;
@@ -38,9 +37,7 @@ impl InvitingHost<'_> {
 
     /// Asks the issuing host for its token's ID, without redeeming the invitation. Fails with a host of an older release.
     pub fn identify_token(&self) -> Result<Id, ConnectError> {
-        without_error_logging(|| {
-            self.ask_issuer(&CallRequest::new(IDENTIFY_REQUEST_NAME, &[]), link::take_value)
-        })
+        self.ask_issuer(&CallRequest::new(IDENTIFY_REQUEST_NAME, &[]), link::take_value)
     }
 
     /// Returns whether the issuing host has a record of this client, even a revoked or expired one.

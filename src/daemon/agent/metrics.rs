@@ -6,6 +6,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 use std::sync::Arc;
+use strongroom_base::error::Error;
 use strongroom_operations::certificate::expiry;
 use strongroom_replication::{HostStatus, ReplicationMetrics};
 use strongroom_server::metrics_endpoint as metrics;
@@ -46,6 +47,7 @@ impl metrics::MetricsSource for AgentMetricsSource {
 
     fn register(&self, registry: &mut Registry) -> Result<(), String> {
         let local = strongroom_replication::current_host_status(self.token)
+            .inspect_err(Error::log)
             .map_err(|error| error.meaning().to_owned())?;
         let replication = self.replication.snapshot();
         let cluster = registry.sub_registry_with_prefix("cluster");
@@ -54,6 +56,7 @@ impl metrics::MetricsSource for AgentMetricsSource {
         self.register_certificate_expiry(cluster);
         self.register_member_info(cluster, &local)
             .and_then(|()| self.register_peers(cluster))
+            .inspect_err(Error::log)
             .map_err(|error| error.meaning().to_owned())
     }
 }

@@ -403,13 +403,13 @@ impl HostSetup {
 }
 
 pub fn map_invalid_name_error(error: Error) -> Failure {
-    match error.code() {
+    error.explain(|code| match code {
         Code::ArgumentsBad => {
             Failure::new("A host name must have 1 to 64 visible ASCII characters and no spaces.")
                 .hint("choose a valid name with --name.")
         }
-        _ => error.into(),
-    }
+        _ => code.into(),
+    })
 }
 
 pub fn salt_path(token: &Path) -> PathBuf {

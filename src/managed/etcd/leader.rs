@@ -4,6 +4,7 @@ use super::maintenance::{Maintenance, choose_turn};
 use super::plan::{Hosts, LeaderView, Step};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+use strongroom_base::error::Error;
 use strongroom_model::Id;
 use strongroom_replication::etcd_client::{EtcdClient, EtcdMember, Result, StatusResponse};
 use strongroom_token::Token;
@@ -107,7 +108,7 @@ pub(super) async fn confirmed_members(client: &mut EtcdClient) -> Result<Vec<Etc
 }
 
 fn was_removed(token: &Token, host: Id) -> bool {
-    token.store().and_then(|store| store.has_tombstone(host)).unwrap_or(false)
+    token.store().and_then(|store| store.has_tombstone(host)).inspect_err(Error::log).unwrap_or(false)
 }
 
 fn host_of(members: &[EtcdMember], id: u64) -> Option<Id> {
@@ -115,6 +116,7 @@ fn host_of(members: &[EtcdMember], id: u64) -> Option<Id> {
 }
 
 fn host_name(token: &Token, host: Option<Id>) -> String {
-    let member = token.members().into_iter().flatten().find(|member| Some(member.id) == host);
+    let member =
+        token.members().inspect_err(Error::log).into_iter().flatten().find(|member| Some(member.id) == host);
     member.map_or("a removed or unknown host".into(), |member| strongroom_base::text::printable(&member.name))
 }

@@ -238,7 +238,7 @@ impl Rounds {
             self.replace_etcd().await?;
         }
         // On a full disk the host stays stale, but its etcd must still run.
-        let _ = self.check_awaited_members();
+        let _ = self.check_awaited_members().inspect_err(Failure::log);
         // The relay must know the generation before etcd connects to it.
         if self.report.borrow().generation != self.local.generation()
             && self.local.report().etcd == EtcdState::Down

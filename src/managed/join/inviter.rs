@@ -68,7 +68,9 @@ fn find_invitation(
     tokens: &[&'static Token],
     id: InvitationId,
 ) -> Option<(&'static Token, InvitationId, Secret)> {
-    tokens.iter().find_map(|token| Some((*token, id, token.invitation_proof_key(&id).ok()??)))
+    tokens
+        .iter()
+        .find_map(|token| Some((*token, id, token.invitation_proof_key(&id).inspect_err(Error::log).ok()??)))
 }
 
 /// Exchanges the proofs, and reads the request. A host with a wrong proof gets zeros instead of this host's proof.
@@ -151,7 +153,7 @@ fn admit(
         JoinStep::Check => Ok(token.check_invitation(invitation, joining)?.map(|()| Vec::new())),
         JoinStep::Join => token.redeem_invitation(invitation, joining),
     });
-    let approval = approval.map_err(|error| match error {
+    let approval = approval.inspect_err(ReplicationError::log).map_err(|error| match error {
         ReplicationError::Etcd(error) => JoinRefusal::NoQuorum(error.to_string()),
         other => JoinRefusal::Failed(other.to_string()),
     })?;
@@ -164,6 +166,7 @@ fn admit(
 
 impl From<Error> for JoinRefusal {
     fn from(error: Error) -> JoinRefusal {
+        error.log();
         JoinRefusal::Failed(error.meaning().to_string())
     }
 }

@@ -13,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Result, without_error_logging};
+use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_protocol::directory::MemberAddress;
 use strongroom_protocol::trust::TrustedHosts;
@@ -173,7 +173,7 @@ impl Relay {
         work: impl FnOnce(&Token) -> Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let token = self.token;
-        let work = move || without_error_logging(|| work(token)).map_err(|error| error.name());
+        let work = move || work(token).map_err(|error| error.name());
         self.runtime.spawn_blocking(work).await?.map_err(io::Error::other)
     }
 

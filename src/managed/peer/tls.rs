@@ -40,7 +40,7 @@ pub(crate) async fn accept_anonymous(
     hello: HostHello,
     protocol: HostProtocol,
 ) -> io::Result<ServerStream> {
-    let identity = load_certified_host_key(token).map_err(|error| io::Error::other(error.name()))?;
+    let identity = load_certified_host_key(token).map_err(|error| io::Error::other(error.to_line()))?;
     accept(hello, protocol, Arc::new(identity), Arc::new(NoClientAuth)).await
 }
 

@@ -8,12 +8,16 @@ use super::Act;
 use crate::Id;
 use std::fmt::Display;
 use std::time::Duration;
+use strongroom_base::error::{Cause, Error};
 use strongroom_base::released_words::ReleasedPhrase;
 
 /// The beginning of the reason with which a token refuses an act that lacks approval.
 pub const APPROVAL_NEEDED: &str = ReleasedPhrase::ApprovalNeeded.words();
-/// The reason with which a token refuses to record a request for an act that is not covered.
-pub const NO_APPROVAL_NEEDED: &str = ReleasedPhrase::NoApprovalNeeded.words();
+
+/// The error with which a token refuses to record a request for an act that is not covered.
+pub fn build_no_approval_needed_error() -> Error {
+    Error::ActionProhibited.caused_by(Cause::NoApprovalNeeded, ReleasedPhrase::NoApprovalNeeded.words())
+}
 
 /// One row of the table.
 #[derive(Debug, PartialEq, Eq)]

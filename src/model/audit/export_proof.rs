@@ -44,7 +44,7 @@ impl ExportProof {
     }
 }
 
-/// Builds the error with which pruning is refused, and logs the reason.
+/// Builds the error with which pruning is refused.
 pub fn build_prune_error(reason: impl Display) -> Error {
     Error::ActionProhibited.because(format_args!("nothing was removed: {reason}"))
 }

@@ -5,7 +5,7 @@ use super::header::{BACKUP_EXTENSION, BackupFile, BackupHeader};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_base::path::file_error;
 
 /// A backup dated further in the future than this is attributed to a wrong clock. The tolerance is large because the
@@ -96,7 +96,7 @@ pub fn list_backups(directory: &Path, progress: &mut dyn FnMut(u64, u64)) -> Res
         progress(done as u64, all);
         let bytes = fs::metadata(&path).map_or(0, |file| file.len());
         // A damaged file is listed rather than treated as an error.
-        let file = BackupFile::open(&path).ok();
+        let file = BackupFile::open(&path).inspect_err(Error::log).ok();
         let header = file.as_ref().map(|file| file.header.clone());
         let intact = file.is_some_and(BackupFile::is_intact);
         found.push(ListedBackup { path, bytes, header, intact, origin: None });

@@ -34,6 +34,7 @@ pub fn check_key_pair(public: &Object, private: &Object) -> Result<()> {
     result.map_err(|error| {
         Error::DeviceError
             .because(format_args!("the new key pair failed the pairwise consistency test: {error}"))
+            .after(error)
     })
 }
 

@@ -5,7 +5,7 @@
 use super::Template;
 use super::template::attribute_label;
 use cryptoki_sys::*;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_crypto::Secret;
 
 /// A CK_ATTRIBUTE_TYPE, as a 64-bit number on every platform.
@@ -217,8 +217,9 @@ fn check_value(kind: AttributeType, value: &mut Value, depth: usize) -> Result<(
         (AttributeShape::Bool, Value::Bool(_)) | (AttributeShape::Ulong, Value::Ulong(_)) => true,
         (AttributeShape::Date, Value::Date(date)) => date.iter().flatten().all(u8::is_ascii_digit),
         (AttributeShape::Mechanisms, Value::Mechanisms(list)) => size_of_val(&list[..]) <= MAX_VALUE_LENGTH,
-        (AttributeShape::Template, Value::Template(nested)) => {
-            depth < MAX_TEMPLATE_DEPTH && check_nested_values(nested, depth + 1).is_ok()
+        (AttributeShape::Template, Value::Template(nested)) if depth < MAX_TEMPLATE_DEPTH => {
+            return check_nested_values(nested, depth + 1)
+                .map_err(|error| error.recode(Code::AttributeValueInvalid));
         }
         (AttributeShape::Bytes | AttributeShape::Secret, given) => {
             let bytes = given.bytes().filter(|bytes| bytes.len() <= MAX_VALUE_LENGTH);

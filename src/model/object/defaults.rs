@@ -12,7 +12,6 @@ use super::template::{CallerRole, ObjectBuilder, Origin};
 use super::{AttributeType, Template, Value};
 use crate::config::Defaults;
 use cryptoki_sys::*;
-use strongroom_base::error::without_error_logging;
 
 /// The way in which an object must have been created for a `DefaultsRow` to apply to it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -220,8 +219,7 @@ pub fn complete_template(
     caller: CallerRole,
     mut template: Template,
 ) -> Template {
-    let built =
-        without_error_logging(|| ObjectBuilder::new(origin, class, key_type, template.clone(), caller));
+    let built = ObjectBuilder::new(origin, class, key_type, template.clone(), caller);
     let Ok(builder) = built else { return template };
     let object = builder.attributes();
     for token in [Defaults::CloudHsm, Defaults::SoftHsm2] {

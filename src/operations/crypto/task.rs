@@ -12,7 +12,7 @@ use cryptoki_sys::*;
 use std::rc::Rc;
 use strongroom_base::error::{Cause, Code, Error};
 use strongroom_base::hint::hint;
-use strongroom_base::notices::{queue_notice, take_reasons};
+use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::{OperationInput, PipelinedOperation, Session};
 use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
@@ -102,12 +102,14 @@ pub(crate) fn reauthenticate(
         return Ok(());
     }
 
-    session.confirm(user.password()?).map_err(|error| match error.code() {
-        Code::FunctionNotSupported => {
-            Failure::new("This key requires the password for each use, which the service does not support.")
-                .hint("restart the service with the installed version.")
-        }
-        _ => error.into(),
+    session.confirm(user.password()?).map_err(|error| {
+        error.explain(|code| match code {
+            Code::FunctionNotSupported => Failure::new(
+                "This key requires the password for each use, which the service does not support.",
+            )
+            .hint("restart the service with the installed version."),
+            _ => code.into(),
+        })
     })
 }
 
@@ -261,8 +263,6 @@ impl CryptoTask {
             }
             match self.decrypt(emit) {
                 Ok(()) => {
-                    // Discard the errors that the library logged for the key versions that failed to decrypt.
-                    take_reasons();
                     queue_notice(format!("The data was decrypted with {name}, another version of this key."));
                     return Ok(Some(name));
                 }

@@ -243,7 +243,7 @@ impl Renewal {
         // One at a time, so that another user's certificate does not keep the importer's own in place.
         for old in &self.replaced {
             let label = label_of(session, *old);
-            notes.push(match session.destroy([*old]) {
+            notes.push(match session.destroy([*old]).inspect_err(Error::log) {
                 Ok(()) => {
                     format!("The new certificate replaces the certificate {label} (--beside keeps both).")
                 }
@@ -287,7 +287,7 @@ impl Renewal {
             let renamed = format!("{label}{}", status.label_suffix());
             // Ignore a failure to relabel, which happens if another user owns the certificate. `apply` then warns that
             // the key has two certificates.
-            if session.modify(other, [text(CKA_LABEL, &renamed)]).is_ok() {
+            if session.modify(other, [text(CKA_LABEL, &renamed)]).inspect_err(Error::log).is_ok() {
                 let advice = if status == CertificateStatus::NotYetValid { IMPORT_AGAIN_ADVICE } else { "" };
                 notes.push(format!("The key's certificate that {state} is called {renamed} now.{advice}"));
             }

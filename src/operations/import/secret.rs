@@ -19,8 +19,9 @@ impl ImportPlanner<'_> {
         value: &Secret,
         name: Option<&String>,
     ) -> Result<(), Failure> {
-        let material = import::parse_key_material(CKO_SECRET_KEY, kind, value).map_err(|_| {
+        let material = import::parse_key_material(CKO_SECRET_KEY, kind, value).map_err(|error| {
             failure!("{} bytes is not a valid length for that key type.", value.len())
+                .caused_by(error)
                 .hint("an AES key must have 16, 24 or 32 bytes; a file of hex digits needs --encoding hex.")
         })?;
         let label = self.choose_label(name);

@@ -66,12 +66,14 @@ pub fn read_approvers(session: &Session, key: Handle) -> Result<Option<KeyApprov
 
 impl NamedApprovers {
     pub fn choose(session: &Session, needs: usize, names: &[String]) -> Result<NamedApprovers, Failure> {
-        let registered = session.approvers().map_err(|error| match error.code() {
-            Code::FunctionNotSupported => {
-                Failure::new("The service is too old for closed keys; nothing was changed.")
-                    .hint("upgrade Strongroom on that host, and restart its service.")
-            }
-            _ => error.into(),
+        let registered = session.approvers().map_err(|error| {
+            error.explain(|code| match code {
+                Code::FunctionNotSupported => {
+                    Failure::new("The service is too old for closed keys; nothing was changed.")
+                        .hint("upgrade Strongroom on that host, and restart its service.")
+                }
+                _ => code.into(),
+            })
         })?;
         let find = |name: &String| {
             let found = registered.iter().find(|approver| approver.name == *name);
@@ -85,8 +87,9 @@ impl NamedApprovers {
         let mut names = names.to_vec();
         names.sort_unstable();
         let approvers =
-            KeyApprovers::new(needs, names.iter().map(find).collect::<Result<_, _>>()?).map_err(|_| {
+            KeyApprovers::new(needs, names.iter().map(find).collect::<Result<_, _>>()?).map_err(|error| {
                 Failure::new("These approvers could not open the key; nothing was changed.")
+                    .caused_by(error)
                     .hint("change --approvers or --needs.")
             })?;
         Ok(NamedApprovers { approvers, registered })

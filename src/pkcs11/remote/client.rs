@@ -3,7 +3,7 @@
 
 use super::memory_recording::{self, RecordedRegion};
 use super::{Argument, call_arguments, client_memory, prefetched, response_validation};
-use crate::{catch_to_rv, intercept_calls};
+use crate::{catch_to_rv, intercept_calls, last_error};
 use cryptoki_sys::*;
 use smallvec::SmallVec;
 use std::cell::RefCell;
@@ -11,7 +11,7 @@ use std::mem::ManuallyDrop;
 use std::ptr::{null_mut, with_exposed_provenance_mut};
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
-use strongroom_base::error::{Code, Error, Result, without_error_logging};
+use strongroom_base::error::{Code, Error, Result};
 use strongroom_client::pkcs11::is_session_object;
 use strongroom_client::pkcs11::slot::{Call, ClientSlotState, Slot};
 use strongroom_crypto::guarded::heap;
@@ -238,9 +238,8 @@ fn forward_to_service(
     run_locally: &dyn Fn() -> CK_RV,
 ) -> Result<CK_RV> {
     let session = (arguments[0].name == "hSession").then_some(arguments[0].word);
-    // Run the function locally as a dry run, to record which memory it accesses. Logging is off, because the service
-    // reports the same errors with their reasons.
-    let (dry_run, mut regions) = memory_recording::record_dry_run(|| without_error_logging(run_locally));
+    // Run the function locally as a dry run, to record which memory it accesses.
+    let (dry_run, mut regions) = memory_recording::record_dry_run(run_locally);
     let pointers = arguments.iter().filter(|argument| argument.pointee_size > 0 && argument.word != 0);
     regions.extend(pointers.map(|one| RecordedRegion {
         address: one.word,
@@ -262,9 +261,18 @@ fn forward_to_service(
     call.argument_error = (!matches!(dry_run, CKR_OK | CKR_SESSION_HANDLE_INVALID | CKR_SLOT_ID_INVALID))
         .then(|| Code::of(dry_run));
     call_arguments::describe_call(&mut call, function, arguments);
-    slot.execute_with_prefetch(&mut call, &mut |response| {
+    let result = slot.execute_with_prefetch(&mut call, &mut |response| {
         response_validation::copy_response_to_caller(function, response, &regions)
-    })
+    });
+    match (result, call.refusal) {
+        (Ok(code), Some(refusal)) if code != CKR_OK => {
+            refusal.log();
+            last_error::leave(refusal);
+            Ok(code)
+        }
+        (Err(error), Some(refusal)) => Err(error.after(refusal)),
+        (result, _) => result,
+    }
 }
 
 /// Handles the session and search calls that the client can answer from its own state, without contacting the service,

@@ -3,10 +3,10 @@
 
 use super::{MemoryAccess, by_name};
 use crate::calls_are_intercepted;
-use cryptoki_sys::{CK_RV, CKR_FUNCTION_NOT_SUPPORTED, CKR_VENDOR_DEFINED};
+use cryptoki_sys::{CK_RV, CKR_FUNCTION_NOT_SUPPORTED};
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
-use strongroom_base::error::{Code, Error, Result};
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::guarded::heap;
 use strongroom_protocol::function::Function;
 use strongroom_protocol::native::{MemoryRegion, MessageWriter, Request};
@@ -106,22 +106,8 @@ pub(crate) fn is_serving_client() -> bool {
 /// How a client's call has ended.
 pub struct ServedCall {
     pub code: CK_RV,
-    /// Whether the client should try its other hosts, at which the key may be open.
-    pub is_key_closed: bool,
-}
-
-impl ServedCall {
-    /// How a C function returns an error whose cause is a closed key to [`reply`]. No program sees this code.
-    pub(crate) const KEY_CLOSED: CK_RV = CKR_VENDOR_DEFINED + 1;
-
-    pub fn of(code: CK_RV) -> ServedCall {
-        match code {
-            ServedCall::KEY_CLOSED => {
-                ServedCall { code: Code::KeyFunctionNotPermitted.rv(), is_key_closed: true }
-            }
-            _ => ServedCall { code, is_key_closed: false },
-        }
-    }
+    /// The error behind the code, which has been logged.
+    pub error: Option<Error>,
 }
 
 /// Executes a client's call on copies of its memory, writes the response, and returns the call's return value. Returns
@@ -132,16 +118,16 @@ pub fn reply(function: Function, request: &Request<'_>, reply: &mut MessageWrite
     reply.reserve(results.map(|one| one.length).sum(), heap::check_allocation)?;
     CLIENT_MEMORY.with_borrow_mut(|current| **current = Some(space));
     // SAFETY: this thread's `CLIENT_MEMORY` was set above, so pointer arguments resolve to its copies.
-    let code = unsafe { by_name::call(function, &request.words) };
+    let call = || unsafe { by_name::call(function, &request.words) }.unwrap_or(CKR_FUNCTION_NOT_SUPPORTED);
+    let (code, error) = crate::call_with_error(call);
     let space = CLIENT_MEMORY.with_borrow_mut(|space| space.take()).unwrap_or_default();
-    let served = ServedCall::of(code.unwrap_or(CKR_FUNCTION_NOT_SUPPORTED));
-    reply.word(served.code);
+    reply.word(code);
     reply.count(space.written.len());
     for (address, start, length) in &space.written {
         reply.word(*address);
         reply.bytes(&space.bytes[*start..start + length]);
     }
-    Ok(served)
+    Ok(ServedCall { code, error })
 }
 
 #[cfg(test)]

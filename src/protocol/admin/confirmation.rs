@@ -8,8 +8,8 @@ use strongroom_base::hint::Hint;
 
 /// The state of a change that is in effect on the host that made it.
 pub struct Confirmation {
-    /// Whether the configured durability has not been reached.
-    is_pending: bool,
+    /// The change's error, if the configured durability has not been reached.
+    pending: Option<Error>,
     /// The members that have not confirmed. `None` for a standalone token, and if the host could not be asked.
     unconfirmed: Option<Vec<String>>,
     /// Whether the host could not be asked.
@@ -23,22 +23,22 @@ impl Confirmation {
         changed: &Result<T, Error>,
         unconfirmed_members: impl FnOnce() -> Result<Option<Vec<String>>, Error>,
     ) -> Result<Confirmation, Error> {
-        let is_pending = match changed {
-            Ok(_) => false,
-            Err(error) if *error == Error::Pending => true,
+        let pending = match changed {
+            Ok(_) => None,
+            Err(error) if *error == Error::Pending => Some(error.clone()),
             Err(error) => return Err(error.clone()),
         };
-        let answer = unconfirmed_members();
-        Ok(Confirmation { is_pending, is_unknown: answer.is_err(), unconfirmed: answer.ok().flatten() })
+        let answer = unconfirmed_members().inspect_err(Error::log);
+        Ok(Confirmation { pending, is_unknown: answer.is_err(), unconfirmed: answer.ok().flatten() })
     }
 
     /// Returns whether the change is in effect on every host.
     pub fn is_complete(&self) -> bool {
-        !self.is_pending && !self.is_unknown && self.unconfirmed.as_ref().is_none_or(Vec::is_empty)
+        self.pending.is_none() && !self.is_unknown && self.unconfirmed.as_ref().is_none_or(Vec::is_empty)
     }
 
     pub fn is_standalone(&self) -> bool {
-        !self.is_pending && !self.is_unknown && self.unconfirmed.is_none()
+        self.pending.is_none() && !self.is_unknown && self.unconfirmed.is_none()
     }
 
     /// Like [`Output::message`], but names the unconfirmed members at the end of the first line, and in the JSON field
@@ -58,9 +58,7 @@ impl Confirmation {
 
     /// Returns the command's result. While the change is pending, that is an error which shows `output` too.
     pub fn finish(self, output: Output) -> CommandResult {
-        if !self.is_pending {
-            return Ok(output);
-        }
+        let Some(error) = self.pending else { return Ok(output) };
         Err(Failure::new(
             "The change is in effect on one host, but the cluster's majority has not stored it.",
         )
@@ -68,6 +66,6 @@ impl Confirmation {
             "run this command on the other hosts too. That host replicates the change when it reaches etcd again, unless \
              it is being removed.",
         )
-        .with_output(output))
+        .caused_by(error).with_output(output))
     }
 }

@@ -65,7 +65,10 @@ fn rotate_retired_version(token: &dyn Calls, key: Handle, mode: RotationMode) ->
     // For a closed key, the refusal may be for lack of approval, and its reason must reach the user.
     let is_closed = || read_bytes(token, key, CKA_STRONGROOM_APPROVERS).is_ok_and(|lines| !lines.is_empty());
     match rotated {
-        Err(error) if error == Error::ActionProhibited && !is_closed() => Ok(RotationOutcome::KeyIsRetired),
+        Err(error) if error == Error::ActionProhibited && !is_closed() => {
+            error.log();
+            Ok(RotationOutcome::KeyIsRetired)
+        }
         rotated => report_rotation(token, key, &rotated?, false),
     }
 }

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use strongroom_base::error::{Result, without_error_logging};
+use strongroom_base::error::Result;
 use strongroom_model::backup::is_future_dated;
 use strongroom_token::Token;
 use strongroom_token::backup::BackupSchedule;
@@ -91,7 +91,7 @@ impl BackupMonitor {
         }
         let (is_confirmed, mut files) = (unchanged.is_some(), HashMap::new());
         // `doctor` and `backup list` report unreadable files. Here they would be logged at every listing.
-        let newest = without_error_logging(|| find_newest_intact(token, &path, &checked, &mut files));
+        let newest = find_newest_intact(token, &path, &checked, &mut files);
         *self.newest.lock() = Some(newest.ok().flatten().unwrap_or(UNIX_EPOCH));
         *listing = Some(Listing { made_at: Instant::now(), directory, is_confirmed, files });
         Ok(())

@@ -3,7 +3,7 @@
 use super::format::{DAMAGED, StoredAttributes, StoredValue, decrypt};
 use crate::curves;
 use cryptoki_sys::*;
-use strongroom_base::error::{Error, with_quiet_reason};
+use strongroom_base::error::Error;
 use strongroom_base::format::hex;
 use strongroom_base::text::printable;
 use strongroom_crypto::{Hash, Secret};
@@ -62,7 +62,7 @@ impl OldObject {
             curves::use_montgomery_type(&mut template);
             remarks.push("now has the standard's key type, CKK_EC_MONTGOMERY");
         }
-        let validated = with_quiet_reason(|| validate(template.clone())).map_err(|(_, reason)| reason)?;
+        let validated = validate(template.clone()).map_err(|error| error.to_line())?;
         let mismatch = if !matches_check_value(stored, key, &template, &validated) {
             Some(
                 "its value does not match its check value, so the file was altered, or SoftHSM2 has derived the key",

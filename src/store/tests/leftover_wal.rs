@@ -3,7 +3,6 @@
 use super::*;
 use std::fs;
 use std::ops::Range;
-use strongroom_base::error::with_quiet_reason;
 
 const PAGE_SIZE: usize = 4096;
 
@@ -91,7 +90,8 @@ impl Site {
     /// Asserts that the pair is refused and stays unchanged, and that the remedy leaves the token file's records.
     fn assert_foreign(&self, token: &[u8], wal: &[u8], records: u64) {
         self.install(token, wal);
-        let (error, reason) = with_quiet_reason(|| Store::open(&self.config).map(drop)).unwrap_err();
+        let error = Store::open(&self.config).map(drop).unwrap_err();
+        let reason = error.to_line();
         assert_eq!(error, Error::TokenNotRecognized);
         assert!(reason.contains("`strongroom --slot 0 slot resolve-wal`"), "{:?}: {reason}", self.build);
         assert!(Store::create(&self.config, |_| Ok(())).is_err());
@@ -252,7 +252,7 @@ fn foreign_wal_is_refused_although_its_seal_key_came_with_it() {
         for (wal, key) in [other, older] {
             site.install(&token, &wal);
             fs::write(seal, key).unwrap();
-            let (_, reason) = with_quiet_reason(|| Store::open(&site.config).map(drop)).unwrap_err();
+            let reason = Store::open(&site.config).map(drop).unwrap_err().to_line();
             assert!(reason.contains("belongs to another state"), "{reason}");
             assert!(site.resolve(WalRemedy::SetAside).is_err());
             assert!(site.read() == Files { token: token.clone(), wal });

@@ -11,7 +11,7 @@ use crate::records::login::is_login_valid;
 use crate::records::user::{ReadUsers, User};
 use crate::{Login, Token};
 use std::sync::Arc;
-use strongroom_base::error::{Result, without_error_logging};
+use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::token::Role;
 use strongroom_store::{ReadRecords, Store};
@@ -136,7 +136,7 @@ impl Token {
     /// Returns whether one of these names is an officer's.
     pub fn has_officer_among(&self, names: &[String]) -> bool {
         let is_officer = |name: &String| {
-            let user = without_error_logging(|| self.store()?.user_named(name));
+            let user = self.store().and_then(|store| store.user_named(name));
             user.is_ok_and(|user| user.is_some_and(|user| user.role == Role::Officer))
         };
         names.iter().any(is_officer)

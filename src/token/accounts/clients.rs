@@ -119,7 +119,9 @@ impl ClientCache {
         self.is_host_removed = token.was_removed_from_cluster().or_else(|error| {
             let Some(member) = store.member_id()? else { return Err(error) };
             let header = store.header(member)?;
-            header.map(|header| header.kind == RecordKind::Gone).ok_or(error)
+            let Some(header) = header else { return Err(error) };
+            error.log();
+            Ok(header.kind == RecordKind::Gone)
         })?;
         self.seen = Some((store.instance_id(), version, changes.upto));
         Ok(())

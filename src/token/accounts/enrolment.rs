@@ -186,7 +186,10 @@ impl Token {
             // `Pending` counts as success: the invitation code is already used up, and the client record will be
             // replicated to the other hosts later.
             Err(error) if error != Error::Pending => Err(error),
-            _ => Ok(certificate),
+            written => {
+                written.err().iter().for_each(Error::log);
+                Ok(certificate)
+            }
         }
     }
 
@@ -211,7 +214,7 @@ impl Token {
             for client in &clients {
                 if client.invited_until.is_none() {
                     mark_as_revoked(change, &client.credential_digest)?;
-                } else if change.load_current(client.id).is_err() {
+                } else if change.load_current(client.id).inspect_err(Error::log).is_err() {
                     // It may be an older version of an enrolled client, whose certificate is then unknown.
                     Mark::RevokedClient(client.id).raise(change, 1)?;
                 }

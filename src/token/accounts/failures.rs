@@ -180,11 +180,14 @@ impl Token {
             if UserKeys::can_unwrap(&kek, &user.wrapped_keys) {
                 if counter.source_failure_count() > 0 && !store.read_only() {
                     // Failure to reset the count must not block the login.
-                    let _ = self.write(store, WriteDurability::OnDisk, |change| {
-                        let mut counter = FailureCounter::new(change, user.clone(), source, max_failures)?;
-                        counter.reset();
-                        counter.save_local_failures(change)
-                    });
+                    let _ = self
+                        .write(store, WriteDurability::OnDisk, |change| {
+                            let mut counter =
+                                FailureCounter::new(change, user.clone(), source, max_failures)?;
+                            counter.reset();
+                            counter.save_local_failures(change)
+                        })
+                        .inspect_err(Error::log);
                 }
                 return Ok(());
             }

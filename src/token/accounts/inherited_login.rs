@@ -77,7 +77,10 @@ impl InheritedLogin {
             Some(self.logouts),
             AuthenticationMethod::ResumableLogin,
         ) {
-            Err(error) if error == Error::UserNotLoggedIn => Ok(None),
+            Err(error) if error == Error::UserNotLoggedIn => {
+                error.log();
+                Ok(None)
+            }
             Err(error) => Err(error),
             Ok(login) => {
                 if let Some(password) = &self.replaced_password {

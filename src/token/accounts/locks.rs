@@ -110,7 +110,7 @@ impl Token {
         if matches!(Code::of_result(&locked), None | Some(Code::Pending)) {
             self.prune_resumable_logins(id);
             // The user is locked even if this cache refresh fails; the next poll of the token file refreshes the cache.
-            let _ = self.refresh_cache(&store);
+            let _ = self.refresh_cache(&store).inspect_err(Error::log);
         }
         locked
     }

@@ -17,7 +17,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
-use strongroom_store::{ReadRecords, Store, WriteTransaction, sync_lock, without_disk_full_logging};
+use strongroom_store::{ReadRecords, Store, WriteTransaction, sync_lock};
 
 /// A password attempt after key derivation. It holds the key-encryption key (KEK) derived from the password, and any
 /// earlier user keys that the password decrypts.
@@ -221,7 +221,7 @@ impl Token {
             Err(error) if error == Error::PinIncorrect => {
                 let user = store.user(login.user)?;
                 let locked = user.is_some_and(|user| user.failures >= self.config.max_failures);
-                Err(if locked { Error::PinLocked } else { Error::PinIncorrect })
+                Err(if locked { error.recode(Code::PinLocked) } else { error })
             }
             result => result.map(drop),
         }
@@ -456,7 +456,7 @@ impl Token {
         mut f: impl FnMut(&mut WriteTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
         if store.refill_disk_reserve() {
-            match without_disk_full_logging(|| self.write(store, WriteDurability::OnDisk, &mut f)) {
+            match self.write(store, WriteDurability::OnDisk, &mut f) {
                 // SQLite may report a full disk or an exceeded quota as any of these errors, so retry with the reserved
                 // space.
                 Err(error)
@@ -467,7 +467,7 @@ impl Token {
                 other => return other,
             }
         }
-        let counted = without_disk_full_logging(|| store.write_from_reserve(f));
+        let counted = store.write_from_reserve(f);
         match &counted {
             Ok(_) => {
                 log::warn!("the disk is full: a login attempt was counted, but not recorded in the audit log")
@@ -504,6 +504,7 @@ impl Token {
             .and_then(|keys| keys.check_public_key(&user.public))
         {
             Ok(keys) if can_count_later && is_below_limit => {
+                error.log();
                 if event.is_some() && !attempt.from_cache {
                     self.pending_login_counts.write().record_event(
                         user.header.id,

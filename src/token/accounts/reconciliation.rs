@@ -40,7 +40,7 @@ use crate::resets::reset_key::{self, ResetKey, load_reset_key};
 use crate::transaction::WriteDurability;
 use crate::{Login, Token};
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result, succeeds_without_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
@@ -140,7 +140,7 @@ pub fn merge_discarded_version(change: &mut WriteTransaction<'_>, discarded: &Re
             Ok(())
         };
     }
-    let Ok(body) = change.decrypt_body(&discarded.record, BodyKey::Seal) else {
+    let Ok(body) = change.decrypt_body(&discarded.record, BodyKey::Seal).inspect_err(Error::log) else {
         log::warn!(
             "cluster: the discarded version of record {} cannot be decrypted, so none of its data was merged",
             other.id
@@ -197,9 +197,10 @@ impl Token {
             Role::Auditor | Role::Appliance => Ok(()),
         };
         if let Err(error) = repaired {
+            error.log();
             log::warn!(
                 "{}: could not re-encrypt data that another host encrypted for this user's earlier keys: \
-                 {error:?}",
+                 {error}",
                 login.name
             );
         }
@@ -356,14 +357,17 @@ pub(crate) fn renew_keys_on_password_change(
         // This user has no escrowed keys: the account was restored from a backup, and that backup's reset key (the
         // escrow key for password resets) no longer exists. Escrow the keys now.
         (ResetPolicy::Keeps, Role::User) if user.escrowed_keys.is_empty() => {
-            succeeds_without_logging(|| reset_key::escrow_to_public_key(change, user, &keys))
+            reset_key::escrow_to_public_key(change, user, &keys).is_ok()
         }
         (ResetPolicy::Quorum { threshold }, Role::User) => {
             match approvals::distribute_shares(change, user, &keys, threshold) {
                 Ok(()) => true,
                 // The password change must succeed even if too few officers are available to hold the Shamir shares
                 // that escrow the new keys.
-                Err(error) if error == Error::ActionProhibited && !end_logins => false,
+                Err(error) if error == Error::ActionProhibited && !end_logins => {
+                    error.log();
+                    false
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -445,7 +449,7 @@ pub(crate) fn reencrypt_objects(
     let mut counts = ReencryptionCounts::default();
     for id in change.objects_granted_to(old.user)? {
         match reencrypt_object(change, old, new, id, &mut counts) {
-            Err(error) if error == Error::DeviceError && skip_unreadable => {}
+            Err(error) if error == Error::DeviceError && skip_unreadable => error.log(),
             other => other?,
         }
     }

@@ -149,7 +149,7 @@ impl Token {
         self.lock_handles_for_change().evict_all(true);
         // The password change stands even if the new login is already invalid because of a concurrent change to the
         // user.
-        Ok(self.register_login(&store, renewed_login).ok())
+        Ok(self.register_login(&store, renewed_login).inspect_err(Error::log).ok())
     }
 
     pub fn users(&self) -> Result<Vec<UserInfo>> {
@@ -236,7 +236,7 @@ impl Token {
         })?;
         // The deletion is committed even if this cache refresh fails; the next poll of the token file refreshes the
         // cache.
-        let _ = self.refresh_cache(&store);
+        let _ = self.refresh_cache(&store).inspect_err(Error::log);
         Ok(destroyed)
     }
 }

@@ -10,7 +10,7 @@ use crate::replica::majority::{QuorumReachability, quorum_reachability};
 use crate::transaction::WriteDurability;
 use std::fmt::Display;
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_store::sync_time::{SyncRequest, boot_clock, read_sync_time};
 use strongroom_store::{ReadRecords, RecordKind, ReplicationWait, Store, WriteTransaction};
@@ -75,8 +75,7 @@ impl Token {
                 (QuorumReachability::Unreachable(reason), _) => return Err(build_behind_error(reason)),
                 (QuorumReachability::NoAgent, None) => return Err(build_error()),
                 (QuorumReachability::NoAgent, Some(cluster)) => {
-                    let prepared =
-                        without_error_logging(|| self.majority_writer.prepare_write(self, cluster, until));
+                    let prepared = self.majority_writer.prepare_write(self, cluster, until);
                     if prepared.map_err(|_| build_error())?.has_caught_up() {
                         break;
                     }

@@ -8,7 +8,7 @@ use crate::records::user::ReadUsers;
 use crate::{Login, Token};
 use std::fmt::Display;
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::acts::APPROVAL_NEEDED;
 use strongroom_model::approval::{Act, Statement, audit_details};
@@ -30,7 +30,7 @@ impl Approved {
 }
 
 fn refuse(reason: impl Display) -> Error {
-    Error::ActionProhibited.because(format_args!("{APPROVAL_NEEDED}: {reason}"))
+    Error::ActionProhibited.caused_by(Cause::ApprovalNeeded, format_args!("{APPROVAL_NEEDED}: {reason}"))
 }
 
 /// Returns why a request does not allow its act now, or `None` if it does.

@@ -29,7 +29,7 @@ use crate::{Login, Token};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::Act;
-use strongroom_model::approval::acts::NO_APPROVAL_NEEDED;
+use strongroom_model::approval::acts::build_no_approval_needed_error;
 use strongroom_store::WriteTransaction;
 
 impl Token {
@@ -61,7 +61,7 @@ impl Token {
 
     /// Fails if an act is being requested. Call it where an act turns out to need no approval.
     pub(crate) fn refuse_while_requesting(&self) -> Result<()> {
-        if self.is_requesting() { Err(Error::ActionProhibited.because(NO_APPROVAL_NEEDED)) } else { Ok(()) }
+        if self.is_requesting() { Err(build_no_approval_needed_error()) } else { Ok(()) }
     }
 
     /// Rolls back every act while one is being requested, whether it is covered or not. Logins are still recorded.

@@ -10,7 +10,7 @@ use crate::records::{host, user_keys};
 use crate::{Login, Token};
 use std::sync::Arc;
 use std::time::Duration;
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_base::time::unix_now;
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, Approval, ApproverKey, Named, Statement};
@@ -178,13 +178,10 @@ pub(crate) fn load_requests(records: &impl ReadRecords) -> Result<Vec<PendingReq
     let Some(row) = records.local_value(REQUESTS_ROW_NAME)? else { return Ok(Vec::new()) };
     let (key, (_, revision)) =
         (records.derived_secret(REQUESTS_ROW_NAME.as_bytes()), read_row_revision(records)?);
-    Ok(without_error_logging(|| {
-        let plain = user_keys::unwrap(&key, &records.token_id().0, &row).ok();
-        let items: Option<Vec<Vec<u8>>> = plain.and_then(|plain| decode(&plain, plain.len()).ok());
-        let items =
-            items.filter(|items| revision == 0 || items.first() == Some(&encode_row_revision(revision)));
-        items.iter().flatten().filter_map(|request| decode(request, request.len()).ok()).collect()
-    }))
+    let plain = user_keys::unwrap(&key, &records.token_id().0, &row).ok();
+    let items: Option<Vec<Vec<u8>>> = plain.and_then(|plain| decode(&plain, plain.len()).ok());
+    let items = items.filter(|items| revision == 0 || items.first() == Some(&encode_row_revision(revision)));
+    Ok(items.iter().flatten().filter_map(|request| decode(request, request.len()).ok()).collect())
 }
 
 /// Loads the requests that can still be approved and carried out.

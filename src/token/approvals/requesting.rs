@@ -11,7 +11,7 @@ use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
 use strongroom_model::approval::Act;
-use strongroom_model::approval::acts::NO_APPROVAL_NEEDED;
+use strongroom_model::approval::acts::build_no_approval_needed_error;
 
 /// An act that reached its check, and whose transaction was rolled back.
 pub(crate) struct InterceptedAct {
@@ -51,7 +51,7 @@ impl ApprovalState {
             return Ok(());
         }
         if authority.is_empty() {
-            return Err(Error::ActionProhibited.because(NO_APPROVAL_NEEDED));
+            return Err(build_no_approval_needed_error());
         }
         self.intercepted.lock().get_or_insert_with(|| InterceptedAct {
             requester: requester.cloned(),

@@ -12,7 +12,7 @@ use crate::records::user::User;
 use crate::transaction::{WriteDurability, is_transient_write_error};
 use std::collections::HashMap;
 use std::time::SystemTime;
-use strongroom_base::error::{Code, Error, Result};
+use strongroom_base::error::{Cause, Code, Error, Result};
 use strongroom_model::Id;
 use strongroom_store::{Store, with_short_busy_timeout};
 
@@ -125,7 +125,11 @@ impl Token {
             return Ok(false);
         }
         match self.write(store, WriteDurability::OnDisk, |change| change.append_audit_entry(audit_entry)) {
-            Err(error) if is_transient_write_error(&error) => Ok(false),
+            Err(error) if error.is(Cause::Busy) => Ok(false),
+            Err(error) if is_transient_write_error(&error) => {
+                error.log();
+                Ok(false)
+            }
             entered => entered.map(|_| true),
         }
     }
@@ -251,7 +255,10 @@ impl Token {
         let subject = format!("refused {} {reason} {person}", request.unwrap_or_default());
         let entry = add_person(PendingAuditEntry::of(Event::AccessRefused).detail("reason", reason));
         let entry = request.into_iter().fold(entry, |entry, request| entry.detail("asked", request));
-        let _ = self.store().and_then(|store| self.record_rejection(&store, subject, entry));
+        let _ = self
+            .store()
+            .and_then(|store| self.record_rejection(&store, subject, entry))
+            .inspect_err(Error::log);
     }
 }
 

@@ -188,7 +188,7 @@ impl Token {
         let store = self.store.read().clone();
         let has_counts = !self.pending_login_counts.read().audit_entries().is_empty();
         if let Some(store) = store.filter(|store| has_counts && !store.read_only()) {
-            let _ = self.write(&store, WriteDurability::OnDisk, |_| Ok(()));
+            let _ = self.write(&store, WriteDurability::OnDisk, |_| Ok(())).inspect_err(Error::log);
         }
     }
 

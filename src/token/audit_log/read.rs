@@ -140,7 +140,7 @@ impl Token {
 
     /// Returns whether this host has joined a cluster, and has not yet received the token's metadata record.
     pub fn awaits_first_sync(&self) -> bool {
-        self.audit_key() == Ok(None)
+        self.audit_key().inspect_err(Error::log) == Ok(None)
     }
 
     /// Verifies the audit log's whole hash chain, and checks its last entry against the tip (sequence number and hash)

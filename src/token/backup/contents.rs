@@ -290,9 +290,9 @@ impl Token {
         secrets: &BackupSecret,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<VerifiedBackup> {
-        let store = if self.file_exists() { Some(self.store()) } else { None };
+        let store = if self.file_exists() { Some(self.store().inspect_err(Error::log)) } else { None };
         let mut comparator = match &store {
-            Some(Ok(store)) => LogComparator::new(store).ok(),
+            Some(Ok(store)) => LogComparator::new(store).inspect_err(Error::log).ok(),
             _ => None,
         };
         let mut contents = read_and_verify_backup(path, secrets, progress, &mut |read_state, row| {

@@ -247,7 +247,7 @@ impl Token {
     /// Fails if a backup for these recipients lacks approval. Returns its act, or `None` if it goes only to the schedule's
     /// recovery keys, and so needs none.
     fn check_backup_approval(&self, access: Access<'_>, recipients: &[Recipient]) -> Result<Option<Act>> {
-        let schedule = self.backup_schedule().ok().flatten();
+        let schedule = self.backup_schedule().inspect_err(Error::log).ok().flatten();
         if schedule.is_some_and(|schedule| self.authorize_backup(access, recipients, Some(&schedule)).is_ok())
         {
             return self.refuse_while_requesting().map(|()| None);
@@ -331,7 +331,8 @@ impl Token {
         let backup_key = Secret::random(32)?;
         let slot = |recipient| wrap_backup_key(recipient, self.config.kdf, store.token_id(), &backup_key);
         let slots = recipients.iter().map(slot).collect::<Result<Vec<_>>>()?;
-        let (label, host) = (store.label()?, host::load_host_identity(store).ok().flatten());
+        let (label, host) =
+            (store.label()?, host::load_host_identity(store).inspect_err(Error::log).ok().flatten());
         let is_raised = formats::are_raised(store)?;
         let begin = |identity: &TokenIdentity| {
             let tip = ExportVerifier::new(identity)?.expected_audit_tip();

@@ -7,7 +7,7 @@ use crate::audit_log::audit_key_seed;
 use crate::records::client::{CLIENT_OWNER, Client};
 use crate::records::token::decode_reset_policy;
 use crate::records::user::User;
-use strongroom_base::error::{Result, without_error_logging};
+use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::object::Object;
@@ -68,7 +68,7 @@ pub(super) fn check_record(
     decrypt: impl Fn(Option<&[u8]>) -> Result<Secret>,
 ) -> Option<UndecodableRecord> {
     let content = Content::of(&record.header)?;
-    let decoded = without_error_logging(|| match content {
+    let decode = || match content {
         Content::Token => {
             let fields = Object::decode(&decrypt(None)?)?;
             audit_key_seed(&fields)?;
@@ -78,8 +78,8 @@ pub(super) fn check_record(
         Content::Approvers => Registry::decode(record, |label| decrypt(Some(label))).map(drop),
         Content::Client => Client::decode(record, token, |label| decrypt(Some(label))).map(drop),
         Content::PublicObject => Object::decode(&decrypt(None)?).map(drop),
-    });
-    decoded.is_err().then_some(UndecodableRecord { id: record.header.id, content })
+    };
+    decode().is_err().then_some(UndecodableRecord { id: record.header.id, content })
 }
 
 /// Checks the records of a token file, except those that were altered.

@@ -240,7 +240,7 @@ impl Token {
             restored.merged.pending |= store.is_awaiting_replication(id)?;
         }
         self.clear_password_cache();
-        let _ = self.refresh_cache(&store);
+        let _ = self.refresh_cache(&store).inspect_err(Error::log);
         Ok(restored)
     }
 }

@@ -170,7 +170,7 @@ impl Token {
         });
         restored.merged.pending = is_awaiting_quorum(written)?;
         self.clear_password_cache();
-        let _ = self.refresh_cache(&store);
+        let _ = self.refresh_cache(&store).inspect_err(Error::log);
         Ok(restored)
     }
 
@@ -330,7 +330,10 @@ fn restore_selection(
 /// not treat this as a failure.
 pub(super) fn is_awaiting_quorum(written: Result<()>) -> Result<bool> {
     match written {
-        Err(error) if error == Error::Pending => Ok(true),
+        Err(error) if error == Error::Pending => {
+            error.log();
+            Ok(true)
+        }
         other => other.map(|()| false),
     }
 }

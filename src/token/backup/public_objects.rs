@@ -13,7 +13,7 @@ use crate::objects::sharing;
 use crate::records::object::{decode_or_empty, public_object_creator, source_with_owner};
 use cryptoki_sys::*;
 use std::collections::BTreeMap;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED};
 use strongroom_model::object::{Object, Value, search, version};
@@ -232,8 +232,12 @@ impl ChangedKeyPair {
 /// Returns all non-private public keys, followed by all non-private certificates. Skips damaged ones.
 fn load_public_objects(change: &WriteTransaction<'_>) -> Result<Vec<(RecordHeader, Object)>> {
     let open = |header: RecordHeader| {
-        let record = change.load(RecordKind::Object, header.id).ok()??;
-        Some((header, Object::decode(&change.decrypt_body(&record, BodyKey::Seal).ok()?).ok()?))
+        let record = change.load(RecordKind::Object, header.id).inspect_err(Error::log).ok()??;
+        Some((
+            header,
+            Object::decode(&change.decrypt_body(&record, BodyKey::Seal).inspect_err(Error::log).ok()?)
+                .ok()?,
+        ))
     };
     let mut all = Vec::new();
     for class in PUBLIC_OBJECT_CLASSES {

@@ -158,7 +158,8 @@ impl Token {
         let from = BackupInput { path, secrets };
         let mut outcome = self.restore_by_scope(access, from, scope, options, progress)?;
         // The restore has been committed, so a failure to describe it must not fail it.
-        let unreadable = self.store().and_then(|store| restrictions::find_unreadable(&*store));
+        let unreadable =
+            self.store().and_then(|store| restrictions::find_unreadable(&*store)).inspect_err(Error::log);
         outcome.notices.unreadable = unreadable.iter().flatten().map(Id::to_string).collect();
         Ok(outcome)
     }
@@ -338,7 +339,7 @@ impl Token {
             warn_of_lost_marks(change, &contents);
             Ok(restored)
         })?;
-        if with_log && self.migrate_entries(Migration::AdoptedLog).is_err() {
+        if with_log && self.migrate_entries(Migration::AdoptedLog).inspect_err(Error::log).is_err() {
             log::warn!(
                 "the backup's locks and withdrawals of trust may not outlive the next restore: repeat them"
             );
@@ -346,7 +347,7 @@ impl Token {
         self.clear_password_cache();
         // The restore has already committed, so ignore a failure to refresh the cache. The next check for changes will
         // refresh it.
-        let _ = self.refresh_cache(&store);
+        let _ = self.refresh_cache(&store).inspect_err(Error::log);
         Ok(restored)
     }
 

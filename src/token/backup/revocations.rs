@@ -64,9 +64,10 @@ impl DistrustedObjects {
         }
         self.stored_as_trusted.push((header.id, object.content_fingerprint(&fingerprint_key(store))));
         // Ignore load errors, so that a damaged record can still be replaced from the backup.
-        let present = store.load(RecordKind::Object, header.id).ok().flatten();
-        let present =
-            present.and_then(|record| Object::decode(&store.decrypt_body(&record, BodyKey::Seal).ok()?).ok());
+        let present = store.load(RecordKind::Object, header.id).inspect_err(Error::log).ok().flatten();
+        let present = present.and_then(|record| {
+            Object::decode(&store.decrypt_body(&record, BodyKey::Seal).inspect_err(Error::log).ok()?).ok()
+        });
         match present.map(|object| object.flag(CKA_TRUSTED)) {
             Some(true) => drop(self.ids.remove(&header.id)),
             Some(false) => drop(self.ids.insert(header.id)),
@@ -248,7 +249,8 @@ fn take_if_on(change: &mut WriteTransaction<'_>, backup: &BackupContents, mark: 
 /// Warns if the backup has marks that the token has missed. It takes none, for the reason at [`take_logout_counters`].
 pub(super) fn warn_of_lost_marks(records: &impl ReadRecords, backup: &BackupContents) {
     let is_lost = |(subject, value): &(Id, u64)| {
-        is_mark(*subject) && logout_count(records, *subject).is_ok_and(|own| own < *value)
+        is_mark(*subject)
+            && logout_count(records, *subject).inspect_err(Error::log).is_ok_and(|own| own < *value)
     };
     if backup.logout_counters.iter().any(is_lost) {
         log::warn!(

@@ -117,7 +117,7 @@ impl Token {
 
     /// Returns this host's backup directory: the schedule's, or else `backups` beside the token file.
     pub fn backup_directory(&self) -> PathBuf {
-        let schedule = self.backup_schedule().ok().flatten();
+        let schedule = self.backup_schedule().inspect_err(Error::log).ok().flatten();
         schedule.map_or_else(|| self.path().with_file_name("backups"), |schedule| schedule.folder)
     }
 
@@ -188,7 +188,7 @@ impl Token {
         let classifier = BackupOriginClassifier::new(self, &store)?;
         let mut found = NewestBackups::default();
         let paths = list_backup_files(directory)?.into_iter().filter(|path| !is_skipped(path));
-        for file in paths.filter_map(|path| BackupFile::open(&path).ok()) {
+        for file in paths.filter_map(|path| BackupFile::open(&path).inspect_err(Error::log).ok()) {
             let created_at = file.header.created_at();
             let newest = match created_at.is_some_and(|created_at| is_future_dated(created_at, now)) {
                 true => &mut found.future_dated,
@@ -351,7 +351,7 @@ pub(super) struct BackupOriginClassifier<'a> {
 
 impl<'a> BackupOriginClassifier<'a> {
     pub(super) fn new(token: &Token, store: &'a Store) -> Result<BackupOriginClassifier<'a>> {
-        let own = host::load_host_identity(store).ok().flatten();
+        let own = host::load_host_identity(store).inspect_err(Error::log).ok().flatten();
         let is_member = store.member_id()?.is_some() && !token.was_removed_from_cluster()?;
         let members = if is_member { store.list(RecordKind::Member)? } else { Vec::new() };
         let ids = members.iter().map(|member| member.id).chain(own.map(|host| host.id));

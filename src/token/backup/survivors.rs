@@ -23,7 +23,7 @@ use crate::records::marks::Mark;
 use crate::records::token::{ReadTokenRecord, WriteTokenRecord};
 use RestorePath::*;
 use std::collections::BTreeSet;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::object::Value;
@@ -136,7 +136,7 @@ fn approvers<'a>(before: &WriteTransaction<'_>, _: &'a RestoreInputs<'a>) -> Res
 /// Its recovery keys get backups without approval, so one that was withdrawn must not return.
 fn backup_schedule<'a>(before: &WriteTransaction<'_>, _: &'a RestoreInputs<'a>) -> Result<Reapply<'a>> {
     // A damaged record must not prevent the restore that repairs it.
-    let schedule = before.token_field(BACKUP_SCHEDULE_FIELD_TAG).unwrap_or_default();
+    let schedule = before.token_field(BACKUP_SCHEDULE_FIELD_TAG).inspect_err(Error::log).unwrap_or_default();
     Ok(Box::new(move |change, _, _| {
         if change.token_field(BACKUP_SCHEDULE_FIELD_TAG)? == schedule {
             return Ok(());
@@ -243,7 +243,7 @@ pub(super) fn keep_clients(change: &mut WriteTransaction<'_>, clients: Vec<Clien
 pub(super) fn remove_revoked_clients(change: &mut WriteTransaction<'_>) -> Result<()> {
     for id in Client::ids(change)? {
         // A damaged record must not prevent the restore.
-        if let Ok(Some(client)) = Client::load(change, id)
+        if let Ok(Some(client)) = Client::load(change, id).inspect_err(Error::log)
             && (is_marked_as_revoked(change, &client.credential_digest)?
                 || Mark::RevokedClient(id).is_on(change)?)
         {

@@ -103,8 +103,12 @@ impl Token {
 fn check_has_last_approvers(records: &impl ReadRecords, row: &RecordRow) -> Result<()> {
     let id = row.record.header.id;
     // A damaged record must not prevent its restore.
-    let present =
-        records.full_record(id).ok().flatten().filter(|present| closed::is_closed(records, present));
+    let present = records
+        .full_record(id)
+        .inspect_err(Error::log)
+        .ok()
+        .flatten()
+        .filter(|present| closed::is_closed(records, present));
     if present.is_some_and(|key| has_earlier_approvers(row, &key)) || is_superseded(records, row)? {
         return Err(Error::ActionProhibited.because(format_args!(
             "the approvers of the closed key {id} have changed since this backup, and a restore never brings earlier \

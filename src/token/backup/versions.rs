@@ -157,7 +157,7 @@ impl Token {
             Ok(())
         });
         restored.merged.pending = is_awaiting_quorum(written)?;
-        let _ = self.refresh_cache(&store);
+        let _ = self.refresh_cache(&store).inspect_err(Error::log);
         Ok(restored)
     }
 }

@@ -18,7 +18,7 @@ use crate::{Access, Token};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
 use strongroom_base::time::unix_now;
 use strongroom_crypto::Secret;
@@ -111,7 +111,7 @@ pub type Redemption<T> = std::result::Result<T, InvitationRefusal>;
 fn load(records: &impl ReadRecords) -> Result<Vec<HostInvitation>> {
     let Some(row) = records.local_value(INVITATIONS_ROW_NAME)? else { return Ok(Vec::new()) };
     let key = records.derived_secret(INVITATIONS_ROW_NAME.as_bytes());
-    let json = without_error_logging(|| user_keys::unwrap(&key, &records.token_id().0, &row)).ok();
+    let json = user_keys::unwrap(&key, &records.token_id().0, &row).ok();
     Ok(json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default())
 }
 

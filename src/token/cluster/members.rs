@@ -23,7 +23,7 @@ use crate::transaction::WriteDurability;
 use crate::{Access, Token};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_base::format::{hex, length_prefix};
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey};
 use strongroom_crypto::hash::Hmac;
@@ -55,7 +55,7 @@ pub fn is_replicable(records: &impl ReadRecords, record: &Record) -> bool {
     match record.header.content_kind() {
         RecordKind::Member => Member::from_record(records, record).is_some(),
         RecordKind::Object if record.header.owner != Id::NONE => true,
-        _ => without_error_logging(|| records.decrypt_body(record, BodyKey::Seal)).is_ok(),
+        _ => records.decrypt_body(record, BodyKey::Seal).is_ok(),
     }
 }
 

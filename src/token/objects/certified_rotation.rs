@@ -258,6 +258,7 @@ impl Token {
     pub(crate) fn activate_certified_keys(&self, access: Access<'_>, certificates: &[Object]) {
         for certificate in certificates {
             if let Err(error) = self.activate_key_for_certificate(access, certificate) {
+                error.log();
                 log::warn!(
                     "the certificate was imported, but its pending key version could not be activated: {}",
                     error.name()

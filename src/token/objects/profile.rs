@@ -100,7 +100,10 @@ impl Token {
             let cached = self.open_cached_record(store, None, certificate, BucketCheck::StoredElements);
             let opened = match cached.map(|found| found.map(|cached| cached.opened)) {
                 // A damaged certificate is logged, and is not visible to any caller.
-                Err(error) if error == Error::DeviceError => None,
+                Err(error) if error == Error::DeviceError => {
+                    error.log();
+                    None
+                }
                 other => other?,
             };
             let Some(object) = opened.as_ref().map(|opened| opened.key.object()) else { continue };

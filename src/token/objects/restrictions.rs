@@ -233,7 +233,7 @@ pub(super) fn record_versions_of(
 /// Like [`record_versions_of`] for all keys of a user, without decrypting them. Skips damaged records.
 pub(super) fn record_all_versions_of(change: &mut WriteTransaction<'_>, owner: Id) -> Result<()> {
     for header in change.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])? {
-        if let Ok(Some((_, record))) = RestrictionsRecord::load(change, header.id)
+        if let Ok(Some((_, record))) = RestrictionsRecord::load(change, header.id).inspect_err(Error::log)
             && record.restrictions.was_rotated()
             && let Some(key) = DividedKey::sort(change, &record.restrictions, record.series, owner)?
         {
@@ -262,8 +262,8 @@ pub(crate) fn find_owner(records: &impl ReadRecords, header: &RecordHeader) -> O
     if header.owner != Id::NONE {
         return Some(header.owner);
     }
-    let record = records.load(RecordKind::Object, header.id).ok()??;
-    record_owner(&record, |record| records.decrypt_body(record, BodyKey::Seal)).ok()
+    let record = records.load(RecordKind::Object, header.id).inspect_err(Error::log).ok()??;
+    record_owner(&record, |record| records.decrypt_body(record, BodyKey::Seal)).inspect_err(Error::log).ok()
 }
 
 /// Changes the restrictions of the key whose first version has this id.

@@ -9,7 +9,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::policy::{self, Operation, attacks};
 use crate::{Access, Token};
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::material::join_session_copy;
@@ -95,10 +95,8 @@ impl Token {
             limit_to_shared_use(original.object(), &mut object);
         }
         // Losing a usage can be unsafe too: a copy could be left to wrap keys that its original can decrypt.
-        without_error_logging(|| {
-            attacks::check_attribute_change(self.relaxed_rules(), copy.object(), &object)
-        })
-        .map_err(|_| refuse("would break the key rules with the usages that this key has left"))?;
+        attacks::check_attribute_change(self.relaxed_rules(), copy.object(), &object)
+            .map_err(|_| refuse("would break the key rules with the usages that this key has left"))?;
         let key = Arc::new(copy.with_attributes(object));
         let joined = JoinedCopy { copy: Arc::clone(copy), original, is_owner, key: Arc::clone(&key) };
         self.index.write().set_joined_copy(handle, Some(joined));
@@ -110,6 +108,6 @@ impl Token {
         if !key.is_session_copy() {
             return key;
         }
-        without_error_logging(|| self.join_with_original(access, handle, Arc::clone(&key))).unwrap_or(key)
+        self.join_with_original(access, handle, Arc::clone(&key)).unwrap_or(key)
     }
 }

@@ -143,13 +143,14 @@ pub(crate) fn withdraw_trust(change: &mut WriteTransaction<'_>, id: Id, owner: I
 
 /// Returns whether an object exists and is trusted. A damaged one is not.
 pub(crate) fn is_stored_as_trusted(records: &impl ReadRecords, id: Id) -> bool {
-    let Ok(Some(record)) = records.load(RecordKind::Object, id) else { return false };
+    let Ok(Some(record)) = records.load(RecordKind::Object, id).inspect_err(Error::log) else { return false };
     match record.header.owner {
         Id::NONE => records
             .decrypt_body(&record, BodyKey::Seal)
             .and_then(|body| Object::decode(&body))
+            .inspect_err(Error::log)
             .is_ok_and(|object| object.flag(CKA_TRUSTED)),
-        owner => records.has_term(id, owner, &trust_index_term(true)) == Ok(true),
+        owner => records.has_term(id, owner, &trust_index_term(true)).inspect_err(Error::log) == Ok(true),
     }
 }
 

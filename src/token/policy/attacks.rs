@@ -22,7 +22,7 @@ pub use wrapping::*;
 use crate::policy::attacks::rule::Rule;
 use cryptoki_sys::*;
 use rule::is_enforced;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_model::config::{AllowSwitch, AllowedSwitches};
 use strongroom_model::mechanism::approval::{self, ApprovalFailure};
 use strongroom_model::mechanism::{Key, Mechanism, rsa_weakness};
@@ -136,9 +136,11 @@ fn check_rsa_key(allowed: AllowedSwitches, object: &Object) -> Result<()> {
     match rsa_weakness::find_rsa_key_weakness(object)
         .filter(|_| !verifies_only && !allowed.has(AllowSwitch::WeakRsaKeys))
     {
-        Some(reason) => {
-            reject_with_switch_hint(AllowSwitch::WeakRsaKeys, Error::AttributeValueInvalid, reason)
-        }
+        Some(reason) => reject_with_switch_hint(
+            AllowSwitch::WeakRsaKeys,
+            Error::AttributeValueInvalid.with_cause(Cause::WeakRsaKey),
+            reason,
+        ),
         None => Ok(()),
     }
 }

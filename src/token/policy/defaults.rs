@@ -13,7 +13,7 @@ mod tests;
 
 use crate::Token;
 use cryptoki_sys::*;
-use strongroom_base::error::{Result, succeeds_without_logging};
+use strongroom_base::error::Result;
 use strongroom_model::config::{AllowSwitch, AllowedSwitches, Defaults};
 use strongroom_model::object::template::{Origin, attribute_label};
 use strongroom_model::object::{AttributeType, Template, Value, defaults};
@@ -201,7 +201,7 @@ pub(crate) fn apply_defaults<T>(
     let key_type = get_ulong_attribute(&template, CKA_KEY_TYPE).or(key_type);
     let defaults = || defaults::defaults_for_object(token, class, key_type, origin == Origin::Generated);
     let new = || NewObject { class, key_type, origin, requested: &template, completed: template.clone() };
-    let is_accepted = |template: &Template| succeeds_without_logging(|| validate(template.clone()));
+    let is_accepted = |template: &Template| validate(template.clone()).is_ok();
     let completed = new().fill_defaults(allowed, defaults(), |_| true);
     if is_accepted(&completed) { completed } else { new().fill_defaults(allowed, defaults(), is_accepted) }
 }

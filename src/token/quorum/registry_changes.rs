@@ -17,7 +17,7 @@ use crate::records::marks::Mark;
 use crate::replica::formats;
 use crate::transaction::WriteDurability;
 use crate::{Access, Token};
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, Approver, ApproverKey, DEFAULT_LIFETIME, MAX_APPROVERS, acts};
 use strongroom_store::{ReadRecords, WriteTransaction};
@@ -82,8 +82,8 @@ impl Registry {
     }
 
     fn plan_addition(&self, name: &str, key: &ApproverKey) -> Result<PlannedChange> {
-        without_error_logging(|| validate_user_name(name)).map_err(|error| {
-            error.because("an approver's name must be like a user's: 1 to 64 letters, digits and the characters . _ - @")
+        validate_user_name(name).map_err(|error| {
+            Error::new(error.code()).because("an approver's name must be like a user's: 1 to 64 letters, digits and the characters . _ - @")
         })?;
         if self.named(name).is_some() {
             return Err(Error::ArgumentsBad.because(format_args!(

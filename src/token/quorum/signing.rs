@@ -12,7 +12,7 @@ use crate::records::login::check_login_valid;
 use crate::transaction::WriteDurability;
 use crate::{Access, Requirement, Token};
 use std::time::Duration;
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::DEFAULT_LIFETIME;
 use strongroom_store::ReadRecords;
@@ -52,7 +52,7 @@ fn examine(
         };
         return reject("not-an-approver", reason);
     };
-    if without_error_logging(|| approval.without_attachment().verify(&request.statement)).is_err() {
+    if approval.without_attachment().verify(&request.statement).is_err() {
         let reason = format!(
             "the signature of {name} is not valid for request {id}: it is for other arguments, or for another request, \
              host or token"
@@ -90,7 +90,8 @@ impl Token {
         if let Err(Rejection { name, reason }) = examine(&*store, id, stored.as_ref(), &approval)? {
             let refused = entry(Event::ApprovalRefused).detail("reason", name);
             // The refusal stands even if the entry cannot be written.
-            let _ = self.record_rejection(&store, format!("approval {name}"), refused);
+            let _ =
+                self.record_rejection(&store, format!("approval {name}"), refused).inspect_err(Error::log);
             return Err(Error::ActionProhibited.because(reason));
         }
         stored.iter().try_for_each(|request| self.check_share(request, &approval))?;

@@ -8,7 +8,7 @@
 use crate::records::client::{LOGOUT_COUNTER_OWNER, RECORD_KEY_DERIVATION_LABEL};
 use crate::records::issuer::Issuer;
 use strongroom_base::codec::{DecodeLimits, Fields, Reader, Writer};
-use strongroom_base::error::{Result, without_error_logging};
+use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_protocol::directory::{MAX_MEMBERS, MemberAddress, SignedMemberList};
 use strongroom_store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
@@ -99,7 +99,7 @@ pub(crate) fn load_entries(records: &impl ReadRecords) -> Result<Vec<(RecordHead
     let (key, mut entries) = (records.derived_secret(RECORD_KEY_DERIVATION_LABEL), Vec::new());
     for header in list_headers(records)? {
         let Some(record) = records.load_current(header.id)? else { continue };
-        let body = without_error_logging(|| records.decrypt_body(&record, BodyKey::Data(&key))).ok();
+        let body = records.decrypt_body(&record, BodyKey::Data(&key)).ok();
         entries
             .extend(body.and_then(|body| DirectoryEntry::decode(&body)).map(|entry| (record.header, entry)));
     }

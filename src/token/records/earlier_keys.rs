@@ -17,7 +17,7 @@
 use crate::records::second_factor::FactorVerifier;
 use crate::records::user_keys::{KdfParams, UserKeys};
 use std::collections::BTreeSet;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
@@ -261,7 +261,7 @@ impl EarlierKeys {
 impl UnlinkedKeys {
     /// Decrypts the keys with their original password.
     pub(crate) fn decrypt_with_password(&self, password: &[u8], pepper: &Secret) -> Option<UserKeys> {
-        let kek = self.kdf_params.derive_kek(password, pepper).ok()?;
+        let kek = self.kdf_params.derive_kek(password, pepper).inspect_err(Error::log).ok()?;
         UserKeys::unwrap(&kek, &self.keys).ok()?.check_public_key(&self.public).ok()
     }
 }

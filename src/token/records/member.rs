@@ -2,7 +2,7 @@
 
 use crate::Token;
 use crate::records::host::HostIdentity;
-use strongroom_base::error::{Result, without_error_logging};
+use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 use strongroom_store::{BodyKey, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction};
@@ -52,8 +52,7 @@ impl Member {
 
     /// Decrypts a member record. Returns `None` if it is malformed, or its id does not belong to its key.
     pub fn from_record(records: &impl ReadRecords, record: &Record) -> Option<Member> {
-        let fields =
-            without_error_logging(|| Object::decode(&records.decrypt_body(record, BodyKey::Seal)?)).ok()?;
+        let fields = Object::decode(&records.decrypt_body(record, BodyKey::Seal).ok()?).ok()?;
         let signing_key = fields.bytes(SIGNING_KEY_FIELD_TAG).try_into().ok()?;
         let member = Member {
             id: HostIdentity::from_public_key(signing_key).id,

@@ -1,7 +1,7 @@
 //! Stored objects in decrypted form, and lookups of their owner and key versions.
 
 use std::sync::Arc;
-use strongroom_base::error::{Cause, Error, Result, without_error_logging};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
@@ -54,7 +54,7 @@ pub(crate) fn record_owner(record: &Record, open: impl FnOnce(&Record) -> Result
 /// Decodes a public object for a restore. One that cannot be decoded is unusable, and must not stop the others, so it
 /// counts as having no attributes.
 pub(crate) fn decode_or_empty(body: &[u8]) -> Object {
-    without_error_logging(|| Object::decode(body)).unwrap_or_else(|_| Object::new(Vec::new()))
+    Object::decode(body).unwrap_or_else(|_| Object::new(Vec::new()))
 }
 
 /// Returns the user who created a public object, or `Id::NONE` if it names none.
@@ -103,6 +103,13 @@ pub(crate) fn load_version_headers(
 ) -> Result<Vec<RecordHeader>> {
     let mut version_headers = records.find(RecordKind::Object, scopes, &[series_term(series)])?;
     // Ignore load errors, so that a damaged record can still be replaced from the backup.
-    version_headers.extend(records.load(RecordKind::Object, series).ok().flatten().map(|first| first.header));
+    version_headers.extend(
+        records
+            .load(RecordKind::Object, series)
+            .inspect_err(Error::log)
+            .ok()
+            .flatten()
+            .map(|first| first.header),
+    );
     Ok(version_headers)
 }

@@ -392,9 +392,12 @@ pub(crate) trait ReadUsers: ReadRecords {
     /// Returns a user unless the record itself is damaged. It may be an older version, so use it only to keep the
     /// user's restrictions when a restore repairs the token.
     fn salvage_user(&self, id: Id) -> Option<User> {
-        let row =
-            self.full_record(id).ok()?.filter(|row| row.record.header.content_kind() == RecordKind::User)?;
-        self.decrypt_user(&row.record).ok()
+        let row = self
+            .full_record(id)
+            .inspect_err(Error::log)
+            .ok()?
+            .filter(|row| row.record.header.content_kind() == RecordKind::User)?;
+        self.decrypt_user(&row.record).inspect_err(Error::log).ok()
     }
 
     /// Like [`ReadUsers::salvage_user`], for all users and auditors.

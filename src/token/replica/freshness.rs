@@ -7,7 +7,7 @@
 use crate::Token;
 use std::fmt;
 use std::time::Duration;
-use strongroom_base::error::{Error, printable, without_error_logging};
+use strongroom_base::error::{Error, printable};
 use strongroom_base::released_words::ReleasedPhrase;
 use strongroom_store::sync_lock::{self, DISK_FULL_ERROR, ReplicationStatus};
 use strongroom_store::sync_time::{self, boot_clock};
@@ -178,7 +178,7 @@ impl Token {
     }
 
     fn explain_staleness(&self, status: Option<&ReplicationStatus>, now: Duration) -> StaleReason {
-        if without_error_logging(|| self.was_removed_from_cluster()) == Ok(true) {
+        if self.was_removed_from_cluster() == Ok(true) {
             return StaleReason::Removed;
         }
         let was_just_revoked = || sync_time::was_revoked_since(self.path(), now.saturating_sub(STALE_AFTER));
@@ -196,7 +196,7 @@ impl Token {
     /// Returns false if the token is known to be outside any cluster. Does not open a token that was never replicated.
     fn may_be_member(&self) -> bool {
         (self.config.cluster.is_some() || sync_time::has_sync_time_file(self.path()))
-            && match without_error_logging(|| self.member_id()) {
+            && match self.member_id() {
                 Ok(member) => member.is_some(),
                 Err(error) => error != Error::TokenNotRecognized,
             }

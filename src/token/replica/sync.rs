@@ -6,7 +6,7 @@ use crate::Token;
 use std::any::Any;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Result, without_error_logging};
+use strongroom_base::error::Result;
 use strongroom_model::config::SlotConfig;
 
 /// Replicates the tokens that this process uses, if no replication agent (a separate process) is running on this host.
@@ -56,9 +56,7 @@ impl Token {
         if let Some(cluster) = self.config.cluster.as_ref().filter(|_| !unconfirmed.is_empty()) {
             let until = Instant::now() + CONFIRMATION_TIMEOUT;
             // If this host cannot ask, for example because it was removed, no member has confirmed.
-            let _ = without_error_logging(|| {
-                self.majority_writer.await_confirmations(self, cluster, &mut unconfirmed, until)
-            });
+            let _ = self.majority_writer.await_confirmations(self, cluster, &mut unconfirmed, until);
         }
         let mut names: Vec<_> = unconfirmed.into_iter().map(|member| member.name).collect();
         names.sort();

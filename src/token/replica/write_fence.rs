@@ -79,7 +79,7 @@ impl Token {
             return Ok(());
         }
         // If this fails, the next poll of the token file applies the change to this process.
-        let _ = self.refresh_cache(store);
+        let _ = self.refresh_cache(store).inspect_err(Error::log);
         Err(Error::Pending.because(
             "the change is in effect on this host, which is being removed from its cluster: repeat it on another",
         ))

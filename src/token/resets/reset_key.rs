@@ -15,7 +15,7 @@ use crate::records::token::{ReadTokenRecord, WriteTokenRecord};
 use crate::records::user::{ReadUsers, User};
 use crate::records::user_keys::{self, UserKeys};
 use crate::resets::approvals;
-use strongroom_base::error::{Error, Result, succeeds_without_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Value;
@@ -276,7 +276,7 @@ pub(crate) fn rekey_imported_user(
     if user.escrowed_keys.is_empty() {
         return Ok(false);
     }
-    if succeeds_without_logging(|| new.recover_keys(user)) {
+    if new.recover_keys(user).is_ok() {
         user.reset_key_id = new.key_id;
         return Ok(other);
     }

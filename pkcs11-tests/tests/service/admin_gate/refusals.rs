@@ -11,7 +11,7 @@ use pkcs11_tests::{PIN, SO_PIN, cheap_config};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
-use strongroom_base::error::with_reasons;
+use strongroom_base::error::Code;
 use strongroom_model::token::Role;
 use strongroom_protocol::admin::requests::users::LockUser;
 use strongroom_protocol::admin::requests::{self, RequestKind};
@@ -66,7 +66,7 @@ const READ_ONLY: &[&str] = &[
 fn passes_gate(client: &RawClient, kind: &RequestKind) -> bool {
     const UNKNOWN_ARGUMENT: &[u8] = b"\xa1\x67unknown\x01";
     let failure = client.send_encoded(kind, UNKNOWN_ARGUMENT.to_vec()).expect_err(kind.name);
-    !matches!(failure.pkcs11_error, Some("CKR_ACTION_PROHIBITED" | "CKR_USER_NOT_LOGGED_IN"))
+    !matches!(failure.pkcs11_error, Some(Code::ActionProhibited | Code::UserNotLoggedIn))
 }
 
 fn start_with_auditor() -> AdministeredToken {
@@ -197,9 +197,7 @@ fn revoked_client_is_refused_and_recorded() {
     token.local.run(&["user", "create", "afterwards"]);
     for (client, kind) in connected.iter().zip(requests::all()) {
         // The gate refuses the request, the service has closed the connection, or this process knows of the revocation.
-        let (message, reasons) =
-            with_reasons(|| failure_message(client.send_encoded(kind, b"\xa0".to_vec())));
-        let message = format!("{message} {reasons:?}");
+        let message = client.send_encoded(kind, b"\xa0".to_vec()).expect_err("a failure").to_line();
         assert!(
             ["revoked", "was lost"].iter().any(|text| message.contains(text)),
             "{}: {message}",

@@ -3,7 +3,6 @@
 
 use crate::context::Context;
 use crate::output::Output;
-use strongroom_base::error::without_error_logging;
 use strongroom_base::notices::queue_notice;
 use strongroom_protocol::admin::outdated::{OutdatedMembers, Risk};
 use strongroom_protocol::admin::requests::cluster::ListOutdatedMembers;
@@ -19,7 +18,7 @@ pub(crate) fn warn_after_command(command: &str, context: &mut Context, output: O
 }
 
 pub(crate) fn warn_about_outdated_members(context: &mut Context, risk: Risk, output: Output) -> Output {
-    let outdated = without_error_logging(|| find_outdated_members(context));
+    let outdated = find_outdated_members(context);
     outdated.unwrap_or_default().warn(risk, output, queue_notice)
 }
 

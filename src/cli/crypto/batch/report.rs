@@ -70,7 +70,7 @@ impl<'a> BatchReport<'a> {
     pub(super) fn write_all(mut self, batch: &Batch) -> CommandResult {
         let written = self.write_results(batch);
         batch.queue.close();
-        self.collect_messages();
+        self.keep_messages(output::take_rendered_notices());
         self.finish(batch.purpose, written)
     }
 
@@ -95,13 +95,13 @@ impl<'a> BatchReport<'a> {
                 None => output::print_part(text.as_bytes()),
             }?;
             self.progress.set_done(self.count);
-            self.collect_messages();
+            self.keep_messages(output::take_rendered_notices());
         }
     }
 
-    /// Keeps the first few messages that were logged. There may be one for each input.
-    fn collect_messages(&mut self) {
-        for message in output::reasons() {
+    /// Keeps the first few notices and reasons. There may be one for each input.
+    fn keep_messages(&mut self, messages: impl IntoIterator<Item = String>) {
+        for message in messages {
             if self.messages.len() < MAX_SUMMARY_LINES && !self.messages.contains(&message) {
                 self.messages.push(message);
             }
@@ -116,7 +116,10 @@ impl<'a> BatchReport<'a> {
                 Some(STANDARD.encode(signature::to_der(&raw)))
             }
             Ok(raw) => Some(STANDARD.encode(raw)),
-            Err(failure) => return self.format_failure(subject, &failure),
+            Err(failure) => {
+                self.keep_messages(output::render_reasons(&failure));
+                return self.format_failure(subject, &Failure { errors: Vec::new(), ..failure });
+            }
         };
         if !self.as_json {
             return format!("{}  {}", signature.as_deref().unwrap_or("OK"), subject.to_text());

@@ -50,15 +50,15 @@ pub(crate) struct WrappedKeyImport<'a> {
 }
 
 fn build_unwrap_error(error: Error) -> Failure {
-    match error.code() {
+    error.explain(|code| match code {
         Code::WrappedKeyInvalid | Code::WrappedKeyLenRange => {
             Failure::new("Unwrapping failed, or the result is not a key of the specified type; nothing was imported.")
                 .because("the key was wrapped with another key or hash, the file was modified or truncated, or the wrapped \
                  private key is not PKCS#8")
                 .hint("check the unwrapping key, --key-type-class, and for RSA --hash and --mgf; `openssl pkcs8 -topk8 -nocrypt -outform DER` writes PKCS#8.")
         }
-        _ => error.into(),
-    }
+        _ => code.into(),
+    })
 }
 
 impl WrappedKeyImport<'_> {

@@ -9,7 +9,7 @@ use std::io;
 use std::net::Shutdown;
 use std::time::{Duration, Instant};
 use strongroom_base::codec::{DecodeError, DecodeResult, Fields};
-use strongroom_base::error::{Cause, Error, without_error_logging};
+use strongroom_base::error::Error;
 use strongroom_protocol::admin::calls::CallRequest;
 use strongroom_protocol::admin::envelope::{MAX_CHUNK_LENGTH, OUTCOME_CALL, Outcome, Sink, Ticket};
 use strongroom_protocol::admin::report::Failure;
@@ -113,9 +113,6 @@ impl FailoverSession {
                 },
                 LinkReply::Executed(Ok(Part::Report(report))) => Ok(report),
                 LinkReply::Executed(Err(error)) => Err(error.into()),
-                LinkReply::KeyClosed(reason) => {
-                    Err(Error::KeyFunctionNotPermitted.caused_by(Cause::KeyClosed, reason).into())
-                }
                 LinkReply::Declined => return Ok(None),
                 LinkReply::NotUnderstood(DecodeError::Unknown(name)) => Err(Interruption::Unsupported(name)),
                 LinkReply::NotUnderstood(_) => Err(self.abandon("the host's response cannot be decoded")),
@@ -138,7 +135,7 @@ impl FailoverSession {
     pub(in crate::admin) fn recover_outcome(&self, ticket: Ticket) -> Outcome {
         let deadline = Instant::now() + RECONNECT_TIMEOUT;
         loop {
-            if let Some(outcome) = without_error_logging(|| self.ask_for_outcome(ticket)) {
+            if let Some(outcome) = self.ask_for_outcome(ticket) {
                 return outcome;
             }
             if Instant::now() >= deadline || self.selector.is_revoked() {
@@ -160,7 +157,7 @@ impl FailoverSession {
                 Some(requests::decode(&outcome, MAX_OUTCOME_ITEMS).unwrap_or(Outcome::Unknown))
             }
             LinkReply::NotUnderstood(_) => Some(Outcome::Unknown),
-            LinkReply::Executed(Err(_)) | LinkReply::KeyClosed(_) | LinkReply::Declined => None,
+            LinkReply::Executed(Err(_)) | LinkReply::Declined => None,
         }
     }
 }

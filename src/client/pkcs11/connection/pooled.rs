@@ -132,7 +132,7 @@ impl PooledConnection {
                 Some(token) if token.len() <= MAX_WRITE_TOKEN_LENGTH => write_token = token.to_vec(),
                 _ if self.has_abandoned_response => self.has_abandoned_response = false,
                 _ => {
-                    on_response(response).map_err(|error| io::Error::other(error.name()))?;
+                    on_response(response).map_err(|error| io::Error::other(error.to_line()))?;
                     left -= 1;
                 }
             }

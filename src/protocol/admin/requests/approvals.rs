@@ -5,7 +5,6 @@ use crate::admin::report::Output;
 use serde_json::{Value, json};
 use std::time::Duration;
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
-use strongroom_base::error::without_error_logging;
 use strongroom_base::hint::{Hint, hint};
 use strongroom_model::Id;
 use strongroom_model::approval::{Approval, ApproverKey, Fingerprint, Statement};
@@ -132,7 +131,7 @@ impl Field for RequestList {
     }
     fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         let encoded: Vec<Vec<u8>> = Fields::read(from)?.take("requests")?;
-        let decode_one = |request: &Vec<u8>| without_error_logging(|| decode(request, request.len()).ok());
+        let decode_one = |request: &Vec<u8>| decode(request, request.len()).ok();
         let requests: Vec<_> = encoded.iter().filter_map(decode_one).collect();
         Ok(RequestList { unreadable: encoded.len() - requests.len(), requests })
     }

@@ -130,6 +130,7 @@ impl Token {
             Ok(copy) if copy.result == ImportOutcome::Unchanged => RelatedObjectOutcome::Unchanged,
             Ok(_) => RelatedObjectOutcome::NewerAtClone,
             Err(error) if matches!(error.code(), Code::ActionProhibited | Code::ObjectHandleInvalid) => {
+                error.log();
                 RelatedObjectOutcome::Refused
             }
             Err(error) => return Err(error),

@@ -11,7 +11,7 @@ use crate::records::object::{DecryptedObject, load_version_headers};
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use std::sync::Arc;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::token::Handle;
@@ -98,10 +98,10 @@ impl Token {
         if open.is_empty() {
             return;
         }
-        if let Ok(store) = self.store() {
-            // An unreadable file has been logged, and also fails the key's next use.
+        if let Ok(store) = self.store().inspect_err(Error::log) {
+            // An unreadable file also fails the key's next use.
             for opening in &open {
-                let _ = opening.confirm_revision(&store, None);
+                let _ = opening.confirm_revision(&store, None).inspect_err(Error::log);
             }
         }
         let has_ended = |opening: &mut Arc<Opening>| opening.end_reason().is_some();
@@ -135,6 +135,7 @@ fn list_named_versions(store: &Store, access: Access<'_>, key: &DecryptedObject)
 
 fn warn_if_unaudited<T>(result: Result<T>) {
     if let Err(error) = result {
+        error.log();
         log::warn!("a key was closed, but the audit log could not record that: {error}");
     }
 }

@@ -7,7 +7,7 @@ use super::Openings;
 use crate::Token;
 use crate::approvals::{Approved, Authority, GivenApproval, PendingRequest};
 use std::time::Duration;
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Secret, hpke};
 use strongroom_model::Id;
 use strongroom_model::approval::Statement;
@@ -97,10 +97,8 @@ impl Token {
                  another one: cancel the request, and make it again through a service",
             )
         })?;
-        let share = without_error_logging(|| {
-            let share = decrypt_share(&private, statement, &approval.attachment)?;
-            dealing.check_share(&approval.key, &share).map(|()| share)
-        });
+        let share = decrypt_share(&private, statement, &approval.attachment)
+            .and_then(|share| dealing.check_share(&approval.key, &share).map(|()| share));
         share.map_err(|_| Error::ActionProhibited.because("it lacks the approver's share of this key"))
     }
 

@@ -67,7 +67,8 @@ pub(crate) fn check_wrap_allowed(
     check_key_management_only(allowed, wrapping)?;
     // A public key can gain CKA_WRAP after its creation.
     if by.class() == CKO_PUBLIC_KEY {
-        super::check_rsa_key(allowed, wrapping.object()).map_err(|_| Error::KeyNotWrappable)?;
+        super::check_rsa_key(allowed, wrapping.object())
+            .map_err(|error| Error::KeyNotWrappable.after(error))?;
     }
     let (under, bits) =
         (strength::key_strength(wrapping).min(intermediate_bits.unwrap_or(u64::MAX)), max_strength_bits(key));
