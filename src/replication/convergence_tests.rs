@@ -29,6 +29,7 @@ use strongroom_store::merge::{MergeOutcome, resolve_conflict_with_unreplicated};
 use strongroom_store::{ReadRecords, RecordKind, RecordRow, ReplicationPosition};
 use strongroom_token::accounts::reconciliation::may_hold_unique_data;
 use strongroom_token::audit::{Event, PendingAuditEntry};
+use strongroom_token::records::class::RecordClass;
 use strongroom_token::{Login, Token};
 
 /// The simulated cluster: the hosts, their logins, and all replication messages sent in the current test run.
@@ -375,7 +376,13 @@ impl<'a> Simulation<'a> {
         for key in keys {
             let id = self.hosts[0].member.etcd_keys.parse_record_id(&key).unwrap();
             let whole = self.assert_converged(id, seed).unwrap();
-            let is_counter = strongroom_token::records::client::is_client_record(&whole.record.header);
+            let is_counter = matches!(
+                RecordClass::of(&whole.record.header),
+                RecordClass::Client
+                    | RecordClass::LogoutCounter
+                    | RecordClass::Mark
+                    | RecordClass::DirectoryEntry
+            );
             let is_object = whole.record.header.kind == RecordKind::Object
                 && !may_hold_unique_data(&whole)
                 && !is_counter;

@@ -15,7 +15,8 @@ use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_store::sync_lock::MemberSyncState;
 use strongroom_store::{ReadRecords, RecordHeader, RecordKind};
-use strongroom_token::records::directory::{DirectoryEntry, is_directory_record};
+use strongroom_token::records::class::RecordClass;
+use strongroom_token::records::directory::DirectoryEntry;
 use strongroom_token::{Member, Token};
 use tokio::time::{sleep, timeout};
 
@@ -38,8 +39,21 @@ pub(crate) struct DirectoryProgress {
 impl DirectoryProgress {
     /// Notes a record that has arrived from etcd.
     pub(crate) fn observe(&mut self, header: &RecordHeader) {
-        let changes_members = header.kind == RecordKind::Member || header.is_tombstone_of(RecordKind::Member);
-        if changes_members || is_directory_record(header) {
+        let changes_directory = match RecordClass::of(header) {
+            RecordClass::Member | RecordClass::DirectoryEntry => true,
+            RecordClass::Tombstone => header.is_tombstone_of(RecordKind::Member),
+            RecordClass::Token
+            | RecordClass::User
+            | RecordClass::Auditor
+            | RecordClass::Object
+            | RecordClass::Restrictions
+            | RecordClass::Registry
+            | RecordClass::Client
+            | RecordClass::LogoutCounter
+            | RecordClass::Mark
+            | RecordClass::Epoch => false,
+        };
+        if changes_directory {
             self.note_members_changed();
         }
     }

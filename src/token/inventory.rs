@@ -6,10 +6,9 @@
 //! A private object cannot be decrypted, so only its header, its index entries and its key's restrictions are read.
 
 use crate::Token;
-use crate::approvals::is_registry_record;
-use crate::objects::restrictions::{self, is_restrictions_record};
+use crate::objects::restrictions::{self};
 use crate::objects::rotation::pending::{StoredFamily, recorded_active_version};
-use crate::records::client::is_client_record;
+use crate::records::class::{RecordClass, is_restrictions_record};
 use crate::records::object::series_term;
 use cryptoki_sys::CKA_END_DATE;
 use cryptoki_sys::*;
@@ -133,19 +132,26 @@ impl InventoryFeed {
         let (mut public, mut changed_series) = (Vec::new(), BTreeSet::new());
         for (id, outline) in ids.iter().copied().zip(store.object_outlines(ids)?) {
             changed_series.extend(self.series.affected_by(store, id, outline.as_ref())?);
-            match outline {
-                None => report(InventoryEvent::Removed(id)),
-                Some(ObjectOutline { header, .. }) if header.is_auditor() => {
-                    report(InventoryEvent::UsersChanged)
-                }
-                Some(ObjectOutline { header, .. })
-                    if is_client_record(&header)
-                        || is_registry_record(&header)
-                        || is_restrictions_record(id) => {}
-                Some(outline) => {
+            let Some(outline) = outline else {
+                report(InventoryEvent::Removed(id));
+                continue;
+            };
+            match RecordClass::of(&outline.header) {
+                RecordClass::User | RecordClass::Auditor => report(InventoryEvent::UsersChanged),
+                RecordClass::Object => {
                     report(InventoryEvent::Object(id, self.class_of(store, &outline)));
                     public.extend((outline.header.owner == Id::NONE).then_some(id));
                 }
+                RecordClass::Token
+                | RecordClass::Restrictions
+                | RecordClass::Registry
+                | RecordClass::Client
+                | RecordClass::LogoutCounter
+                | RecordClass::Mark
+                | RecordClass::DirectoryEntry
+                | RecordClass::Member
+                | RecordClass::Epoch
+                | RecordClass::Tombstone => {}
             }
         }
         store.load_many(RecordKind::Object, public, &mut |id, row| {

@@ -51,7 +51,7 @@ use objects::handles::HandleTable;
 pub use objects::key_use::{KeyUse, UsableKey};
 use objects::openings::Openings;
 pub use objects::openings::{Guardable, OpeningClient, OpeningGuard, OpeningTerms};
-pub use objects::restrictions::{describe_unreadable_restrictions, is_restrictions_record};
+pub use objects::restrictions::describe_unreadable_restrictions;
 pub use objects::sealed::SealedObject;
 #[cfg(feature = "fuzzing")]
 pub use objects::sealed::fuzzing as sealed_fuzzing;

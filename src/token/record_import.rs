@@ -17,6 +17,7 @@ use crate::Login;
 use crate::accounts::reconciliation::merge_discarded_version;
 use crate::objects::restrictions::{AllRestrictions, restored_marker_term};
 use crate::objects::{closed, trusted};
+use crate::records::class::RecordClass;
 use crate::records::marks::Mark;
 use crate::records::object::is_version_of;
 use crate::records::resets::ShareholderStatus;
@@ -150,12 +151,22 @@ impl<'a> RecordImporter<'a> {
             return Ok(known);
         }
         let is_restored = self.from_backup && (by_name || local.is_none());
-        match row.record.header.content_kind() {
-            RecordKind::Object => self.import_object(change, row, ImportMode { by_name, is_restored }),
-            RecordKind::User => {
+        match RecordClass::of(&row.record.header) {
+            RecordClass::Object
+            | RecordClass::Restrictions
+            | RecordClass::Registry
+            | RecordClass::Client
+            | RecordClass::LogoutCounter
+            | RecordClass::Mark
+            | RecordClass::DirectoryEntry => {
+                self.import_object(change, row, ImportMode { by_name, is_restored })
+            }
+            RecordClass::User | RecordClass::Auditor => {
                 self.import_user(change, row, local.as_ref(), ImportMode { by_name, is_restored })
             }
-            _ => change.apply_remote(row).map(|()| ImportOutcome::Imported),
+            RecordClass::Token | RecordClass::Member | RecordClass::Epoch | RecordClass::Tombstone => {
+                change.apply_remote(row).map(|()| ImportOutcome::Imported)
+            }
         }
     }
 

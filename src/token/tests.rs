@@ -19,6 +19,7 @@ mod trusted_copies;
 
 use super::*;
 use crate::audit::{Event, PendingAuditEntry};
+use crate::records::class::RecordClass;
 use strongroom_model::config::SealConfig;
 use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{Object, Value};
@@ -111,7 +112,17 @@ pub(crate) fn insert_object(token: &Token, access: Access<'_>, object: Object) -
 /// logout counters, that are also stored as `RecordKind::Object`.
 fn list_object_headers(store: &Store) -> Vec<strongroom_store::RecordHeader> {
     let all = store.list(strongroom_store::RecordKind::Object).unwrap();
-    all.into_iter().filter(|header| !records::client::is_client_record(header)).collect()
+    all.into_iter()
+        .filter(|header| {
+            !matches!(
+                RecordClass::of(header),
+                RecordClass::Client
+                    | RecordClass::LogoutCounter
+                    | RecordClass::Mark
+                    | RecordClass::DirectoryEntry
+            )
+        })
+        .collect()
 }
 
 const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: true, session: 1 };

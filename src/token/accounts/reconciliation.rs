@@ -28,7 +28,8 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::sharing::{self, rekey_required_term, rewrapped_term};
 use crate::objects::{restrictions, trusted};
-use crate::records::client::{flip_user_and_counter_id, increment_logout_counter, parse_logout_counter};
+use crate::records::class::{RecordClass, flip_user_and_counter_id};
+use crate::records::client::{increment_logout_counter, parse_logout_counter};
 use crate::records::earlier_keys::UnlinkedKeys;
 use crate::records::login::{check_login_valid, open_data_key};
 use crate::records::resets::{ResetKeyId, ShareholderStatus};
@@ -121,9 +122,18 @@ impl User {
 /// Returns whether a record version that lost a replication conflict may hold data that no other version has: a user's
 /// keys, or a key's restrictions.
 pub fn may_hold_unique_data(discarded: &RecordRow) -> bool {
-    let (kind, id) = (discarded.record.header.content_kind(), discarded.record.header.id);
-    matches!(kind, RecordKind::User | RecordKind::Token)
-        || kind == RecordKind::Object && restrictions::is_restrictions_record(id)
+    match RecordClass::of(&discarded.record.header) {
+        RecordClass::Token | RecordClass::User | RecordClass::Auditor | RecordClass::Restrictions => true,
+        RecordClass::Object
+        | RecordClass::Registry
+        | RecordClass::Client
+        | RecordClass::LogoutCounter
+        | RecordClass::Mark
+        | RecordClass::DirectoryEntry
+        | RecordClass::Member
+        | RecordClass::Epoch
+        | RecordClass::Tombstone => false,
+    }
 }
 
 /// Merges data that exists only in the discarded version of a conflict into the local record, and replicates the
@@ -133,7 +143,7 @@ pub fn merge_discarded_version(change: &mut WriteTransaction<'_>, discarded: &Re
     if !may_hold_unique_data(discarded) {
         return Ok(());
     }
-    if other.content_kind() == RecordKind::Object {
+    if RecordClass::of(&other) == RecordClass::Restrictions {
         return if restrictions::merge(change, discarded)? {
             change.add_to_outbox(other.id, OutboxPriority::Urgent)
         } else {

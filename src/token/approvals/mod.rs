@@ -19,7 +19,7 @@ pub(crate) use crate::approvals::registry::{
 };
 pub(crate) use authority::{ApproverGroup, Authority};
 pub use check::Approved;
-pub use registry::{OfficerQuorum, Registry, is_registry_record};
+pub use registry::{OfficerQuorum, Registry};
 pub(crate) use request::remove_request;
 pub use request::{ApprovalProgress, GivenApproval, PendingRequest};
 pub(crate) use requesting::ApprovalState;

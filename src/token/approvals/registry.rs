@@ -10,6 +10,7 @@
 
 use crate::Token;
 use crate::records::REGISTRY_ID;
+use crate::records::class::RecordClass;
 use crate::records::marks::Mark;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
@@ -19,8 +20,6 @@ use strongroom_model::object::closed::Dealing;
 use strongroom_protocol::admin::requests::{decode, encode};
 use strongroom_store::{BodyKey, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction};
 
-/// The reserved owner id of the registry. To releases up to 02bb76b, it is a private object of a user who does not exist.
-const REGISTRY_OWNER: Id = Id([0xfb; 16]);
 const KEY_LABEL: &[u8] = b"approvers";
 /// The maximum number of list items and fields in the record.
 const MAX_ITEMS: usize = 16 * MAX_APPROVERS;
@@ -45,10 +44,6 @@ pub struct Registry {
     pub generation: u32,
 }
 
-pub fn is_registry_record(header: &RecordHeader) -> bool {
-    header.kind == RecordKind::Object && header.owner == REGISTRY_OWNER
-}
-
 impl Registry {
     /// Returns an empty registry if the token has never had an approver.
     pub(crate) fn load(records: &impl ReadRecords) -> Result<Registry> {
@@ -68,8 +63,9 @@ impl Registry {
     /// `decrypt` gets the label of the derived key that protects the record.
     pub(crate) fn decode(record: &Record, decrypt: impl FnOnce(&[u8]) -> Result<Secret>) -> Result<Registry> {
         let body = decrypt(KEY_LABEL)?;
-        let registry =
-            decode::<Registry>(&body, MAX_ITEMS).ok().filter(|_| is_registry_record(&record.header));
+        let registry = decode::<Registry>(&body, MAX_ITEMS)
+            .ok()
+            .filter(|_| RecordClass::of(&record.header) == RecordClass::Registry);
         let registry = registry
             .ok_or_else(|| Error::DeviceError.because("the record of the approvers cannot be decoded"))?;
         Ok(Registry { generation: record.header.strictness(), ..registry })
@@ -78,7 +74,8 @@ impl Registry {
     pub(crate) fn save(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
         let stored = change.load_current(REGISTRY_ID)?.map(|record| record.header);
         let (version, flags) = stored.map_or((1, 0), |header| (header.version + 1, header.flags));
-        let (kind, id, author, owner) = (RecordKind::Object, REGISTRY_ID, change.author(), REGISTRY_OWNER);
+        let (kind, id, author, owner) =
+            (RecordKind::Object, REGISTRY_ID, change.author(), RecordClass::Registry.reserved_owner());
         let mut header = RecordHeader { kind, id, version, epoch: 1, author, owner, flags };
         header.set_strictness(self.generation);
         let key = change.derived_secret(KEY_LABEL);

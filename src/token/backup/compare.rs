@@ -2,8 +2,8 @@
 //! member's log lacks the changes of other members, so its records are compared too.
 
 use super::contents::BackupReadState;
-use super::notices::is_user_object;
 use crate::audit::{AuditEntry, AuditTip, Event, hash_line};
+use crate::records::class::RecordClass;
 use std::collections::{HashMap, VecDeque};
 use strongroom_base::error::Result;
 use strongroom_base::format::hex;
@@ -256,14 +256,28 @@ impl RecordComparator {
     }
 
     fn is_newer(&self, present: &RecordHeader) -> bool {
-        let is_user = |header: &RecordHeader| header.content_kind() == RecordKind::User;
+        let is_user = |header: &RecordHeader| {
+            matches!(RecordClass::of(header), RecordClass::User | RecordClass::Auditor)
+        };
         let rank = |header: &RecordHeader| {
             // A failed login raises a user's version.
             let version = if is_user(header) { 0 } else { header.version };
             (header.restore_count(), header.kind == RecordKind::Gone, header.strictness(), version)
         };
+        let is_compared = |header: &RecordHeader| match RecordClass::of(header) {
+            RecordClass::User | RecordClass::Auditor | RecordClass::Object => true,
+            RecordClass::Token
+            | RecordClass::Restrictions
+            | RecordClass::Registry
+            | RecordClass::Client
+            | RecordClass::LogoutCounter
+            | RecordClass::Mark
+            | RecordClass::DirectoryEntry
+            | RecordClass::Member
+            | RecordClass::Epoch
+            | RecordClass::Tombstone => false,
+        };
         let then = self.0.get(&present.id);
-        then.into_iter().chain([present]).any(|header| is_user(header) || is_user_object(header))
-            && Some(rank(present)) > then.map(rank)
+        then.into_iter().chain([present]).any(is_compared) && Some(rank(present)) > then.map(rank)
     }
 }

@@ -7,11 +7,11 @@ use super::key_slots::unlock;
 use super::rows;
 use super::versions::ObjectSelector;
 use crate::Token;
-use crate::approvals::is_registry_record;
 use crate::audit::AuditTip;
 use crate::audit::chain::{AuditChainReport, ChainVerifier};
 use crate::audit_log::audit_key_seed;
 use crate::objects::restrictions;
+use crate::records::class::RecordClass;
 use crate::records::client;
 use crate::records::user::User;
 use cryptoki_sys::*;
@@ -24,7 +24,7 @@ use strongroom_model::Id;
 use strongroom_model::backup::{BackupFile, BackupHeader, BackupSecret};
 use strongroom_model::object::Object;
 use strongroom_model::token::{Role, format_fingerprint};
-use strongroom_store::{ExportVerifier, ExportedRow, RecordKind, RecordRow, TokenIdentity};
+use strongroom_store::{ExportVerifier, ExportedRow, RecordRow, TokenIdentity};
 
 /// Counts of the users, objects and audit entries in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -125,7 +125,7 @@ fn drop_deleted_keys(keys: &mut Vec<Id>, path: &Path, secrets: &BackupSecret) ->
     let mut deleted = keys.clone();
     read_and_verify_backup(path, secrets, &mut |_, _| {}, &mut |read_state, row| {
         if let ExportedRow::Record(row) = row
-            && row.record.header.kind == RecordKind::Object
+            && RecordClass::of(&row.record.header) == RecordClass::Object
         {
             deleted.retain(|key| !ObjectSelector::Versions(*key).matches(&read_state.check, row));
         }
@@ -243,16 +243,15 @@ impl BackupReadState {
     }
 
     fn tally_record(&mut self, identity: &TokenIdentity, row: &RecordRow) -> Result<()> {
-        match row.record.header.content_kind() {
-            RecordKind::Object if restrictions::is_restrictions_record(row.record.header.id) => {
+        match RecordClass::of(&row.record.header) {
+            RecordClass::Restrictions => {
                 self.unreadable.extend(restrictions::check_exported_record(&self.check, &row.record)?);
             }
-            RecordKind::Object if is_registry_record(&row.record.header) => {}
-            RecordKind::Object if client::is_client_record(&row.record.header) => {
+            RecordClass::LogoutCounter | RecordClass::Mark => {
                 self.logout_counters.extend(client::parse_logout_counter(&row.record.header));
             }
-            RecordKind::Object => self.counts.count_object(&self.check, row),
-            RecordKind::User => {
+            RecordClass::Object => self.counts.count_object(&self.check, row),
+            RecordClass::User | RecordClass::Auditor => {
                 let user = User::decode(row.record.header, &self.check.decrypt_body(&row.record)?)?;
                 *match user.role {
                     Role::Officer => &mut self.counts.officers,
@@ -261,13 +260,17 @@ impl BackupReadState {
                 } += 1;
                 self.accounts.insert(user.header.id, user);
             }
-            RecordKind::Token => {
+            RecordClass::Token => {
                 let seed = audit_key_seed(&Object::decode(&self.check.decrypt_body(&row.record)?)?)?;
                 self.audit_key = Some(PrivateKey::new(&seed)?.public());
                 self.chain = ChainVerifier::for_complete_log(identity.token.to_string(), self.audit_key);
             }
-            RecordKind::Member => self.counts.members += 1,
-            RecordKind::Gone | RecordKind::Epoch => {}
+            RecordClass::Member => self.counts.members += 1,
+            RecordClass::Registry
+            | RecordClass::Client
+            | RecordClass::DirectoryEntry
+            | RecordClass::Epoch
+            | RecordClass::Tombstone => {}
         }
         Ok(())
     }

@@ -2,9 +2,10 @@
 //!
 //! A restore decodes no private object. Restrictions have a check of their own, because they are never dropped.
 
-use crate::approvals::{Registry, is_registry_record};
+use crate::approvals::Registry;
 use crate::audit_log::audit_key_seed;
-use crate::records::client::{CLIENT_OWNER, Client};
+use crate::records::class::RecordClass;
+use crate::records::client::Client;
 use crate::records::token::decode_reset_policy;
 use crate::records::user::User;
 use strongroom_base::error::Result;
@@ -24,13 +25,19 @@ enum Content {
 
 impl Content {
     fn of(header: &RecordHeader) -> Option<Content> {
-        match header.content_kind() {
-            RecordKind::Token => Some(Content::Token),
-            RecordKind::User => Some(Content::User),
-            RecordKind::Object if is_registry_record(header) => Some(Content::Approvers),
-            RecordKind::Object if header.owner == CLIENT_OWNER => Some(Content::Client),
-            RecordKind::Object if header.owner == Id::NONE => Some(Content::PublicObject),
-            RecordKind::Object | RecordKind::Member | RecordKind::Epoch | RecordKind::Gone => None,
+        match RecordClass::of(header) {
+            RecordClass::Token => Some(Content::Token),
+            RecordClass::User | RecordClass::Auditor => Some(Content::User),
+            RecordClass::Registry => Some(Content::Approvers),
+            RecordClass::Client => Some(Content::Client),
+            RecordClass::Object => (header.owner == Id::NONE).then_some(Content::PublicObject),
+            RecordClass::Restrictions
+            | RecordClass::LogoutCounter
+            | RecordClass::Mark
+            | RecordClass::DirectoryEntry
+            | RecordClass::Member
+            | RecordClass::Epoch
+            | RecordClass::Tombstone => None,
         }
     }
 }

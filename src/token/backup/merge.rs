@@ -13,14 +13,13 @@ use super::partial::is_awaiting_quorum;
 use super::restore::{MergeCounts, RestoreOutcome, build_restore_act, build_restore_audit_entry};
 use super::survivors::{RestoreInputs, RestorePath};
 use super::two_person;
-use crate::approvals::is_registry_record;
 use crate::audit::hash_line;
 use crate::audit_log::WriteAuditLog;
 use crate::backup::restore::BackupInput;
 use crate::objects::{closed, restrictions};
 use crate::policy::Operation;
 use crate::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
-use crate::records::client;
+use crate::records::class::RecordClass;
 use crate::records::login::check_login_valid;
 use crate::records::object::{is_version_of, list_index_scopes, load_version_headers};
 use crate::records::user::ReadUsers;
@@ -79,26 +78,39 @@ impl<'a> MergePlan<'a> {
     fn process_row(&mut self, read_state: &BackupReadState, row: &ExportedRow) -> Result<()> {
         let ExportedRow::Record(row) = row else { return Ok(()) };
         let header = row.record.header;
+        let class = RecordClass::of(&header);
         // Cluster members, epochs (cluster key generations) and enrolled clients are never restored: the running
         // cluster is authoritative for them.
-        let is_or_was = |kind: &RecordKind| header.kind == *kind || header.is_tombstone_of(*kind);
-        if [RecordKind::Member, RecordKind::Epoch].iter().any(is_or_was) || client::is_client_record(&header)
-        {
+        let is_restored = match class {
+            RecordClass::Member
+            | RecordClass::Epoch
+            | RecordClass::Client
+            | RecordClass::LogoutCounter
+            | RecordClass::Mark
+            | RecordClass::DirectoryEntry => false,
+            RecordClass::Tombstone => {
+                !header.is_tombstone_of(RecordKind::Member) && !header.is_tombstone_of(RecordKind::Epoch)
+            }
+            RecordClass::Registry => self.members.contains(&header.author) || self.include_unknown,
+            RecordClass::Token
+            | RecordClass::User
+            | RecordClass::Auditor
+            | RecordClass::Object
+            | RecordClass::Restrictions => true,
+        };
+        if !is_restored {
             return Ok(());
         }
         let resealed =
             self.store.reencrypt_for_current_epoch(row, |record| read_state.check.decrypt_body(record))?;
         let local = self.store.full_record(header.id)?;
-        if is_registry_record(&header) && !self.members.contains(&header.author) && !self.include_unknown {
-            return Ok(());
-        }
-        if is_registry_record(&header) {
+        if class == RecordClass::Registry {
             if local.as_ref() != Some(&resealed) {
                 self.select(row);
             }
             return Ok(());
         }
-        if header.kind == RecordKind::Object && restrictions::is_restrictions_record(header.id) {
+        if class == RecordClass::Restrictions {
             return self.process_restrictions(row);
         }
         match reason_to_skip(local.as_ref(), &resealed) {
@@ -153,8 +165,8 @@ impl<'a> MergePlan<'a> {
         {
             return Ok(false);
         }
-        match row.record.header.content_kind() {
-            RecordKind::User => {
+        match RecordClass::of(&row.record.header) {
+            RecordClass::User | RecordClass::Auditor => {
                 let Some(user) = read_state.accounts.get(&id) else { return Ok(false) };
                 Ok(match self.store.user(id)? {
                     // If the user's keys differ from the backup's, restoring the old keys would make newer objects
@@ -167,8 +179,17 @@ impl<'a> MergePlan<'a> {
             }
             // Restore the token's metadata record only if a member of this cluster wrote it. Another cluster's record
             // would bring in that cluster's password reset key and backup schedule.
-            RecordKind::Token => Ok(written_by_member),
-            RecordKind::Object | RecordKind::Gone | RecordKind::Member | RecordKind::Epoch => Ok(true),
+            RecordClass::Token => Ok(written_by_member),
+            RecordClass::Object
+            | RecordClass::Restrictions
+            | RecordClass::Registry
+            | RecordClass::Client
+            | RecordClass::LogoutCounter
+            | RecordClass::Mark
+            | RecordClass::DirectoryEntry
+            | RecordClass::Member
+            | RecordClass::Epoch
+            | RecordClass::Tombstone => Ok(true),
         }
     }
 }
@@ -345,12 +366,12 @@ impl MergeWriter<'_> {
         row: &RecordRow,
         restored: &mut RestoreOutcome,
     ) -> Result<bool> {
-        let (kind, id) = (row.record.header.content_kind(), row.record.header.id);
-        if kind == RecordKind::Object && restrictions::is_restrictions_record(id) {
+        let (class, id) = (RecordClass::of(&row.record.header), row.record.header.id);
+        if class == RecordClass::Restrictions {
             return restrictions::merge_stricter(change, row);
         }
         let local = change.full_record(id)?;
-        if is_registry_record(&row.record.header) {
+        if class == RecordClass::Registry {
             let is_taken = two_person::may_replace_registry(
                 change,
                 local.as_ref().map(|local| &local.record),
@@ -359,12 +380,25 @@ impl MergeWriter<'_> {
             return if is_taken { change.apply_remote(row).map(|()| true) } else { Ok(false) };
         }
         let existed = local.is_some();
-        let count = match (importer.import(change, row, false)?, existed, kind) {
-            (ImportOutcome::Imported, true, RecordKind::Gone) => &mut restored.merged.removed,
-            (ImportOutcome::Imported, true, _) => &mut restored.merged.updated,
-            (ImportOutcome::Imported, false, RecordKind::User) => &mut restored.users,
-            (ImportOutcome::Imported, false, RecordKind::Object) => &mut restored.objects,
-            (ImportOutcome::Imported, false, _) => return Ok(true),
+        let count = match (importer.import(change, row, false)?, existed) {
+            (ImportOutcome::Imported, true) if class == RecordClass::Tombstone => {
+                &mut restored.merged.removed
+            }
+            (ImportOutcome::Imported, true) => &mut restored.merged.updated,
+            (ImportOutcome::Imported, false) => match class {
+                RecordClass::User | RecordClass::Auditor => &mut restored.users,
+                RecordClass::Object => &mut restored.objects,
+                RecordClass::Token
+                | RecordClass::Restrictions
+                | RecordClass::Registry
+                | RecordClass::Client
+                | RecordClass::LogoutCounter
+                | RecordClass::Mark
+                | RecordClass::DirectoryEntry
+                | RecordClass::Member
+                | RecordClass::Epoch
+                | RecordClass::Tombstone => return Ok(true),
+            },
             (ImportOutcome::Rejected(_), ..) => {
                 restored.skipped += 1;
                 return Ok(false);

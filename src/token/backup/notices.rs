@@ -1,13 +1,11 @@
 //! Warnings for the operator after a restore: where the token differs from the backup, and what was lost.
 
-use crate::approvals::is_registry_record;
-use crate::objects::restrictions;
-use crate::records::client;
+use crate::records::class::RecordClass;
 use serde::Serialize;
 use std::collections::HashSet;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_store::{ReadRecords, RecordHeader, RecordKind};
+use strongroom_store::{ReadRecords, RecordKind};
 
 /// The warnings from one restore. Objects are identified by CKA_UNIQUE_ID, because an officer cannot read a private
 /// object's label.
@@ -45,17 +43,9 @@ pub struct RestoredKeyNotice {
 /// Returns the ids of all objects in the token, private objects first.
 pub(super) fn list_object_ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
     let mut headers = records.list(RecordKind::Object)?;
-    headers.retain(is_user_object);
+    headers.retain(|header| RecordClass::of(header) == RecordClass::Object);
     headers.sort_by_key(|header| header.owner == Id::NONE);
     Ok(headers.into_iter().map(|header| header.id).collect())
-}
-
-/// Returns whether a record is an object in the sense of PKCS#11. Other records are stored as objects too.
-pub(super) fn is_user_object(header: &RecordHeader) -> bool {
-    header.content_kind() == RecordKind::Object
-        && !restrictions::is_restrictions_record(header.id)
-        && !client::is_client_record(header)
-        && !is_registry_record(header)
 }
 
 /// Returns the ids in `before` that are not in `after`.

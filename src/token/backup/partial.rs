@@ -10,7 +10,6 @@ use super::revocations::{DistrustedObjects, list_locked_users};
 use super::survivors::{RestoreInputs, RestorePath};
 use super::versions::{ObjectLookup, ObjectSelector};
 use super::{notices, two_person};
-use crate::approvals::is_registry_record;
 use crate::audit::syslog;
 use crate::audit_log::WriteAuditLog;
 use crate::backup::restore::BackupInput;
@@ -20,6 +19,7 @@ use crate::objects::sharing::{remove_user_objects, shared_object_term};
 use crate::objects::{closed, restrictions};
 use crate::policy::Operation;
 use crate::record_import::{ImportOutcome, ImportSource, RecordImporter};
+use crate::records::class::RecordClass;
 use crate::records::client::raise_logout_counters;
 use crate::records::login::check_login_valid;
 use crate::records::object::record_owner;
@@ -72,18 +72,16 @@ impl Token {
                 let id = row.record.header.id;
                 let reseal =
                     || store.reencrypt_for_current_epoch(row, |record| read_state.check.decrypt_body(record));
-                match row.record.header.content_kind() {
+                match RecordClass::of(&row.record.header) {
                     // Auditors come after the other accounts, and lose a name that they share with one of them.
-                    RecordKind::User if row.record.header.is_auditor() && user.is_some() => {}
-                    RecordKind::User
+                    RecordClass::Auditor if user.is_some() => {}
+                    RecordClass::User | RecordClass::Auditor
                         if read_state.accounts.get(&id).is_some_and(|user| user.name == name) =>
                     {
                         user = Some(reseal()?);
                     }
-                    RecordKind::Object if restrictions::is_restrictions_record(id) => {
-                        restriction_rows.push(row.clone())
-                    }
-                    RecordKind::Object => {
+                    RecordClass::Restrictions => restriction_rows.push(row.clone()),
+                    RecordClass::Object => {
                         let Some(user) = user.as_ref().map(|user: &RecordRow| user.record.header.id) else {
                             return Ok(());
                         };
@@ -94,7 +92,17 @@ impl Token {
                             shared.push(row.clone());
                         }
                     }
-                    _ => {}
+                    RecordClass::Token
+                    | RecordClass::User
+                    | RecordClass::Auditor
+                    | RecordClass::Registry
+                    | RecordClass::Client
+                    | RecordClass::LogoutCounter
+                    | RecordClass::Mark
+                    | RecordClass::DirectoryEntry
+                    | RecordClass::Member
+                    | RecordClass::Epoch
+                    | RecordClass::Tombstone => {}
                 }
                 Ok(())
             })?;
@@ -296,15 +304,15 @@ fn restore_selection(
             ExportedRow::Record(row) => row,
         };
         let id = row.record.header.id;
-        match row.record.header.content_kind() {
-            RecordKind::Token => change.import_record(row),
-            RecordKind::Object if restrictions::is_restrictions_record(id) => change.import_record(row),
-            RecordKind::Object if is_registry_record(&row.record.header) => change.import_record(row),
-            RecordKind::User if accounts.contains(&id) => {
+        match RecordClass::of(&row.record.header) {
+            RecordClass::Token | RecordClass::Restrictions | RecordClass::Registry => {
+                change.import_record(row)
+            }
+            RecordClass::User | RecordClass::Auditor if accounts.contains(&id) => {
                 restored.users += 1;
                 change.import_record(row)
             }
-            RecordKind::Object
+            RecordClass::Object
                 if match objects {
                     Some(wanted) => wanted.matches(&read_state.check, row),
                     None => {
@@ -316,11 +324,16 @@ fn restore_selection(
                 let keys = row.keys.iter().filter(|(grantee, _)| accounts.contains(grantee));
                 change.import_record(&RecordRow { keys: keys.cloned().collect(), ..row.clone() })
             }
-            RecordKind::User
-            | RecordKind::Object
-            | RecordKind::Gone
-            | RecordKind::Member
-            | RecordKind::Epoch => Ok(()),
+            RecordClass::User
+            | RecordClass::Auditor
+            | RecordClass::Object
+            | RecordClass::Client
+            | RecordClass::LogoutCounter
+            | RecordClass::Mark
+            | RecordClass::DirectoryEntry
+            | RecordClass::Member
+            | RecordClass::Epoch
+            | RecordClass::Tombstone => Ok(()),
         }
     })?;
     Ok((restored, contents))

@@ -10,6 +10,7 @@ use super::contents::{self, BackupContents};
 use super::notices::RestoreNotices;
 use crate::backup::restore::BackupInput;
 use crate::objects::sharing;
+use crate::records::class::RecordClass;
 use crate::records::object::{decode_or_empty, public_object_creator, source_with_owner};
 use cryptoki_sys::*;
 use std::collections::BTreeMap;
@@ -272,7 +273,7 @@ pub(super) fn update_for_restored_keys(
             let header = row.record.header;
             let has_class =
                 |class: &CK_OBJECT_CLASS| read_state.check.has_term(row, &class_index_term(*class));
-            if header.kind != RecordKind::Object
+            if RecordClass::of(&header) != RecordClass::Object
                 || header.owner != Id::NONE
                 || !PUBLIC_OBJECT_CLASSES.iter().any(has_class)
             {

@@ -3,8 +3,9 @@
 use super::contents::{BackupContents, BackupReadState};
 use crate::objects::session_copies::fingerprint_key;
 use crate::objects::trusted;
+use crate::records::class::{RecordClass, is_mark};
 use crate::records::client::{logout_count, raise_logout_counters};
-use crate::records::marks::{Mark, is_mark};
+use crate::records::marks::Mark;
 use crate::records::object::{decode_or_empty, list_index_scopes};
 use crate::records::user::{ReadUsers, User};
 use cryptoki_sys::{CKA_CLASS, CKA_TRUSTED, CKO_DATA};
@@ -50,11 +51,11 @@ impl DistrustedObjects {
     ) -> Result<()> {
         let ExportedRow::Record(row) = row else { return Ok(()) };
         let header = row.record.header;
-        if header.kind == RecordKind::Object && Mark::Distrust(header.id).is_on(store)? {
+        if RecordClass::of(&header) == RecordClass::Object && Mark::Distrust(header.id).is_on(store)? {
             self.ids.insert(header.id);
         }
         let is_data = || read_state.check.has_term(row, &(CKA_CLASS, CKO_DATA.to_le_bytes().to_vec()));
-        if header.kind != RecordKind::Object || header.owner != Id::NONE || is_data() {
+        if RecordClass::of(&header) != RecordClass::Object || header.owner != Id::NONE || is_data() {
             return Ok(());
         }
         let object = decode_or_empty(&read_state.check.decrypt_body(&row.record)?);

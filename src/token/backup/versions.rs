@@ -8,12 +8,12 @@ use super::restore::{RestoreOutcome, RestoreScope, build_restore_act, build_rest
 use super::revocations::DistrustedObjects;
 use super::survivors::{RestoreInputs, RestorePath};
 use super::two_person;
-use crate::approvals::is_registry_record;
 use crate::audit_log::WriteAuditLog;
 use crate::backup::restore::BackupInput;
 use crate::objects::restrictions;
 use crate::policy::Operation;
 use crate::record_import::{Decryptability, ImportSource, RecordImporter};
+use crate::records::class::{RecordClass, restrictions_record_id};
 use crate::records::login::check_login_valid;
 use crate::records::object::{list_index_scopes, load_version_headers, record_owner, series_term};
 use crate::records::user::ReadUsers;
@@ -70,7 +70,7 @@ impl ObjectLookup {
     /// Processes the backup's next row.
     pub(crate) fn process_row(&mut self, row: &ExportedRow) {
         let ExportedRow::Record(row) = row else { return };
-        if row.record.header.content_kind() == RecordKind::Object && !is_registry_record(&row.record.header) {
+        if RecordClass::of(&row.record.header) == RecordClass::Object {
             self.object_ids.push(row.record.header.id);
             if row.record.header.id == self.id {
                 self.row = Some(row.clone());
@@ -131,9 +131,9 @@ impl Token {
                 distrusted.process_row(&store, read_state, row)?;
                 let ExportedRow::Record(row) = row else { return Ok(()) };
                 let header = row.record.header;
-                if header.kind == RecordKind::Object && restrictions::is_restrictions_record(header.id) {
+                if RecordClass::of(&header) == RecordClass::Restrictions {
                     restriction_rows.push(row.clone());
-                } else if header.kind == RecordKind::Object
+                } else if RecordClass::of(&header) == RecordClass::Object
                     && ObjectSelector::Versions(series).matches(&read_state.check, row)
                 {
                     rows.push(
@@ -262,7 +262,7 @@ impl KeyRestore<'_> {
 
     /// Returns the key's present versions, if the restore changes the active one or brings new restrictions.
     fn load_changed_versions(&self, change: &WriteTransaction<'_>, rotates: bool) -> Result<Vec<RecordRow>> {
-        let id = restrictions::restrictions_record_id(self.series);
+        let id = restrictions_record_id(self.series);
         let row = self.restriction_rows.iter().find(|row| row.record.header.id == id);
         let restricts = row.map_or(Ok(None), |row| restrictions::find_changed_key(change, row))?.is_some();
         if !rotates && !restricts {

@@ -1,22 +1,32 @@
 //! Says which records go first in replication and always have space in etcd, and whose objects fill it.
 
-use crate::approvals::is_registry_record;
+use crate::Token;
 use crate::objects::restrictions::find_owner;
-use crate::records::client::is_client_record;
-use crate::{Token, is_restrictions_record};
+use crate::records::class::RecordClass;
 use std::collections::BTreeMap;
 use strongroom_base::error::Result;
-use strongroom_store::{RecordHeader, RecordKind};
+use strongroom_store::RecordHeader;
 
 /// A public object must be decrypted to find its owner, so only this many objects are examined.
 const SAMPLE_SIZE: i64 = 100;
 
 /// Returns whether a record may take a right away, or is needed to read one that does. That is all but users' objects.
 pub fn is_urgent_record(header: &RecordHeader) -> bool {
-    header.content_kind() != RecordKind::Object
-        || is_client_record(header)
-        || is_registry_record(header)
-        || is_restrictions_record(header.id)
+    match RecordClass::of(header) {
+        RecordClass::Object => false,
+        RecordClass::Token
+        | RecordClass::User
+        | RecordClass::Auditor
+        | RecordClass::Restrictions
+        | RecordClass::Registry
+        | RecordClass::Client
+        | RecordClass::LogoutCounter
+        | RecordClass::Mark
+        | RecordClass::DirectoryEntry
+        | RecordClass::Member
+        | RecordClass::Epoch
+        | RecordClass::Tombstone => true,
+    }
 }
 
 impl Token {

@@ -13,6 +13,7 @@ use crate::audit_log::WriteAuditLog;
 use crate::cluster::invitations::{self, JOINED_WITH_ROW_NAME};
 use crate::objects::closed;
 use crate::policy::{Operation, may_manage};
+use crate::records::class::RecordClass;
 use crate::records::directory;
 use crate::records::host::{self, HostIdentity};
 use crate::records::issuer::Issuer;
@@ -52,10 +53,20 @@ impl Member {
 /// Returns whether replication can read what it must of this record: a member's keys, and any body that is encrypted
 /// under the token's keys, which it re-encrypts for each epoch. Another record would stop replication for good.
 pub fn is_replicable(records: &impl ReadRecords, record: &Record) -> bool {
-    match record.header.content_kind() {
-        RecordKind::Member => Member::from_record(records, record).is_some(),
-        RecordKind::Object if record.header.owner != Id::NONE => true,
-        _ => records.decrypt_body(record, BodyKey::Seal).is_ok(),
+    let is_sealed = || records.decrypt_body(record, BodyKey::Seal).is_ok();
+    match RecordClass::of(&record.header) {
+        RecordClass::Member => Member::from_record(records, record).is_some(),
+        RecordClass::Object | RecordClass::Restrictions => record.header.owner != Id::NONE || is_sealed(),
+        RecordClass::Registry
+        | RecordClass::Client
+        | RecordClass::LogoutCounter
+        | RecordClass::Mark
+        | RecordClass::DirectoryEntry => true,
+        RecordClass::Token
+        | RecordClass::User
+        | RecordClass::Auditor
+        | RecordClass::Epoch
+        | RecordClass::Tombstone => is_sealed(),
     }
 }
 

@@ -20,6 +20,7 @@ use crate::objects::rotation::undecrypted::{find_first_version_id, is_retired};
 use crate::objects::{closed, restrictions, trusted};
 use crate::policy::{self, Operation};
 use crate::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
+use crate::records::class::RecordClass;
 use crate::records::login::{check_login_valid, open_data_key};
 use crate::records::object::{record_owner, series_term};
 use crate::records::user::{ReadUsers, User};
@@ -119,7 +120,8 @@ impl Token {
     pub fn list_key_version_ids(&self, access: Access<'_>, id: Id) -> Result<Vec<Id>> {
         policy::may_access_record(access, Operation::Replicate, Id::NONE, true)?;
         let store = self.store()?;
-        let row = store.full_record(id)?.filter(|row| row.record.header.content_kind() == RecordKind::Object);
+        let row =
+            store.full_record(id)?.filter(|row| RecordClass::of(&row.record.header) == RecordClass::Object);
         let row = row.ok_or_else(|| build_no_such_object_error(id))?;
         let owner = row.record.header.owner;
         let mut first = find_first_version_id(&store, &row)?;
@@ -217,7 +219,7 @@ impl Token {
             .source
             .store
             .full_record(id)?
-            .filter(|row| row.record.header.content_kind() == RecordKind::Object);
+            .filter(|row| RecordClass::of(&row.record.header) == RecordClass::Object);
         let row = row.ok_or_else(|| build_no_such_object_error(id))?;
         let owner =
             record_owner(&row.record, |record| transfer.source.store.decrypt_body(record, BodyKey::Seal))?;

@@ -5,12 +5,13 @@
 //! row can stand in for it or for its restrictions. Searches and reads of attributes skip that.
 
 use crate::objects::handles::HandleTarget;
-use crate::objects::{restrictions, trusted};
+use crate::objects::trusted;
 use crate::policy::{self, Operation};
+use crate::records::class::{flip_user_and_counter_id, is_mark_record, is_restrictions_record};
 use crate::records::login::open_data_key;
 use crate::records::object::DecryptedObject;
 use crate::records::shared_cache::CachedRecord;
-use crate::records::{client, marks, user_keys};
+use crate::records::user_keys;
 use crate::{Access, Login, Token};
 use cryptoki_sys::CKO_SECRET_KEY;
 use rustix::time::{ClockId, clock_gettime};
@@ -45,7 +46,7 @@ fn counts_nonces(key: &Key) -> bool {
 
 /// Returns whether a change of this record outdates other cached objects. A mark may withdraw the trust in any of them.
 pub(super) fn may_restrict_other_records(id: Id) -> bool {
-    restrictions::is_restrictions_record(id) || marks::is_mark_record(id)
+    is_restrictions_record(id) || is_mark_record(id)
 }
 
 impl DecryptedObject {
@@ -106,7 +107,7 @@ impl Token {
         let all = changes.reset || seen == u64::MAX;
         let is_changed = |user| {
             // An auditor's record has the kind `Object`.
-            let counter = client::flip_user_and_counter_id(user);
+            let counter = flip_user_and_counter_id(user);
             let records =
                 [(RecordKind::User, user), (RecordKind::Object, user), (RecordKind::Object, counter)];
             all || records.iter().any(|record| changes.records.contains(record))

@@ -6,7 +6,7 @@
 //! nothing about what it names.
 
 use crate::objects::handles::IDEMPOTENT_HANDLE_BIT;
-use crate::objects::restrictions;
+use crate::records::class::{self};
 use std::cell::Cell;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, random};
@@ -71,7 +71,7 @@ pub(crate) fn derive_next_record_id(user: Id) -> Option<Id> {
 /// A client can try idempotency keys until an object's id looks like that of a restrictions record, which replication and
 /// restores would then fail to read.
 fn avoid_reserved_id(mut id: Id) -> Id {
-    if restrictions::is_restrictions_record(id) {
+    if class::is_restrictions_record(id) {
         id.0[15] ^= 1;
     }
     id
@@ -96,7 +96,7 @@ pub(crate) fn finalize_record_ids<T>(
     for (id, object, _) in objects.iter_mut().filter(|(_, object, _)| object.is_token()) {
         if change.member_id().is_none() {
             let similar = change.find_ids_with_prefix(RecordKind::Object, &id.0[..ID_PREFIX_LENGTH])?;
-            let earlier = similar.into_iter().find(|id| !restrictions::is_restrictions_record(*id));
+            let earlier = similar.into_iter().find(|id| !class::is_restrictions_record(*id));
             match (*is_retry.get_or_insert(earlier.is_some()), earlier) {
                 (true, Some(earlier)) => *id = earlier,
                 _ => random::fill(&mut id.0[ID_PREFIX_LENGTH..])?,
@@ -110,7 +110,7 @@ pub(crate) fn finalize_record_ids<T>(
 
 /// A client can search for two ids that name the same restrictions record, through which one key would decide for the other.
 fn check_has_own_restrictions(change: &WriteTransaction<'_>, id: Id) -> Result<()> {
-    let prefix = &id.0[..restrictions::SHARED_ID_PREFIX_LENGTH];
+    let prefix = &id.0[..class::SHARED_ID_PREFIX_LENGTH];
     let mut similar = change.find_ids_with_prefix(RecordKind::Object, prefix)?;
     similar.extend(change.find_ids_with_prefix(RecordKind::Gone, prefix)?);
     if similar.is_empty() || similar.contains(&id) {
@@ -135,8 +135,8 @@ mod tests {
 
     #[test]
     fn derived_id_is_never_that_of_a_restrictions_record() {
-        let (ordinary, reserved) = (Id([7; 16]), restrictions::restrictions_record_id(Id([7; 16])));
+        let (ordinary, reserved) = (Id([7; 16]), class::restrictions_record_id(Id([7; 16])));
         assert_eq!(avoid_reserved_id(ordinary), ordinary);
-        assert!(!restrictions::is_restrictions_record(avoid_reserved_id(reserved)));
+        assert!(!class::is_restrictions_record(avoid_reserved_id(reserved)));
     }
 }

@@ -11,6 +11,7 @@
 //! Older builds replicate these records, but enforce only the key's attributes. A stricter attribute written by such a
 //! build overrides the record: see [`reconciled_marker_term`].
 
+use crate::records::class::{RecordClass, restrictions_record_id};
 use crate::records::host;
 use crate::records::object::{
     DecryptedObject, is_version_of, list_index_scopes, load_version_headers, owner_of, record_owner,
@@ -29,33 +30,9 @@ use strongroom_store::{
     RecordRow, Store, WriteTransaction,
 };
 
-/// The placeholder owner of restrictions records. It matches no user, so searches never return them.
-const RESTRICTIONS_OWNER: Id = Id([0xff; 16]);
-
 /// The derivation label for the key that encrypts restrictions records. The key is derived from the token's root
 /// secret, so it does not change when the cluster key is rotated.
 const KEY_DERIVATION_LABEL: &[u8] = b"restrictions";
-
-/// The number of leading bytes that a restrictions record's id shares with its key's id.
-pub(super) const SHARED_ID_PREFIX_LENGTH: usize = 12;
-
-/// Computes the four-byte id suffix that identifies a restrictions record. The chance that an ordinary id has this
-/// suffix is one in four billion.
-fn compute_id_suffix(start: [u8; SHARED_ID_PREFIX_LENGTH]) -> [u8; 4] {
-    let words = start.as_chunks::<4>().0.iter().map(|word| u32::from_le_bytes(*word));
-    words
-        .fold(0x5352_4553_u32, |sum, word| (sum ^ word).wrapping_mul(0x9e37_79b1).rotate_left(13))
-        .to_le_bytes()
-}
-
-/// Returns the id of a key's restrictions record. `series` is the id of the key's first version.
-pub(crate) fn restrictions_record_id(series: Id) -> Id {
-    let mut id = series;
-    if let Some(start) = series.0.first_chunk() {
-        id.0[SHARED_ID_PREFIX_LENGTH..].copy_from_slice(&compute_id_suffix(*start));
-    }
-    id
-}
 
 /// Returns the search index term that marks a key as restored from a backup.
 ///
@@ -90,12 +67,6 @@ pub(crate) fn should_mark_key_as_reconciled(
     let is_stricter =
         entry.is_some_and(|(_, entry)| entry.restrictions.has_stricter_attribute(object, header.id.0));
     Ok(!is_stricter || change.has_term(header.id, header.owner, &reconciled_marker_term())?)
-}
-
-/// Returns whether `id` identifies a restrictions record, which stores the limits that an owner placed on all versions
-/// of a key.
-pub fn is_restrictions_record(id: Id) -> bool {
-    id.0.first_chunk().is_some_and(|start| id.0[SHARED_ID_PREFIX_LENGTH..] == compute_id_suffix(*start))
 }
 
 /// Returns the id of the key's first version, or `None` unless the object is a private or secret key stored in the
@@ -142,8 +113,15 @@ impl RestrictionsRecord {
 
     fn save(&self, change: &mut WriteTransaction<'_>, before: Option<RecordHeader>) -> Result<()> {
         let (kind, id, author) = (RecordKind::Object, restrictions_record_id(self.series), change.token_id());
-        let new =
-            RecordHeader { kind, id, version: 1, epoch: 1, author, owner: RESTRICTIONS_OWNER, flags: 0 };
+        let new = RecordHeader {
+            kind,
+            id,
+            version: 1,
+            epoch: 1,
+            author,
+            owner: RecordClass::Restrictions.reserved_owner(),
+            flags: 0,
+        };
         let header = before.map_or(new, |before| RecordHeader { version: before.version + 1, ..before });
         let (key, series) = (change.derived_secret(KEY_DERIVATION_LABEL), self.series.0);
         let encoded = self.restrictions.encode().ok_or(Error::AttributeValueInvalid)?;
@@ -232,7 +210,7 @@ pub(super) fn record_versions_of(
 
 /// Like [`record_versions_of`] for all keys of a user, without decrypting them. Skips damaged records.
 pub(super) fn record_all_versions_of(change: &mut WriteTransaction<'_>, owner: Id) -> Result<()> {
-    for header in change.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])? {
+    for header in change.find(RecordKind::Object, &[RecordClass::Restrictions.reserved_owner()], &[])? {
         if let Ok(Some((_, record))) = RestrictionsRecord::load(change, header.id).inspect_err(Error::log)
             && record.restrictions.was_rotated()
             && let Some(key) = DividedKey::sort(change, &record.restrictions, record.series, owner)?
@@ -376,7 +354,7 @@ pub(crate) fn list_restricted_key_ids(records: &impl ReadRecords) -> Result<Vec<
 
 /// Returns all restrictions records in the file.
 pub(crate) fn load_restrictions_rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
-    let headers = records.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])?;
+    let headers = records.find(RecordKind::Object, &[RecordClass::Restrictions.reserved_owner()], &[])?;
     let restrictions_rows = headers.into_iter().map(|header| records.full_record(header.id));
     restrictions_rows.filter_map(Result::transpose).collect()
 }
@@ -453,7 +431,7 @@ pub(crate) struct AllRestrictions(Vec<RestrictionsRecord>);
 impl AllRestrictions {
     pub(crate) fn load(change: &WriteTransaction<'_>) -> Result<AllRestrictions> {
         let mut all = Vec::new();
-        for header in change.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])? {
+        for header in change.find(RecordKind::Object, &[RecordClass::Restrictions.reserved_owner()], &[])? {
             all.extend(RestrictionsRecord::load(change, header.id)?.map(|(_, entry)| entry));
         }
         Ok(AllRestrictions(all))
@@ -474,7 +452,12 @@ impl Token {
         }
         let (before, all): (_, Arc<HashSet<Id>>) = (
             self.key_cache_generation(),
-            Arc::new(store.find_ids(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])?.into_iter().collect()),
+            Arc::new(
+                store
+                    .find_ids(RecordKind::Object, &[RecordClass::Restrictions.reserved_owner()], &[])?
+                    .into_iter()
+                    .collect(),
+            ),
         );
         let mut index = self.index.write();
         if self.key_cache_generation() == before {
@@ -540,23 +523,5 @@ impl Token {
             return Ok(grantees);
         };
         Ok(grantees.into_iter().filter(|grantee| !entry.is_share_revoked(grantee.0, id.0)).collect())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn restrictions_record_is_recognized_by_its_id() {
-        for _ in 0..100 {
-            let key = Id::random().unwrap();
-            assert!(
-                is_restrictions_record(restrictions_record_id(key))
-                    && !is_restrictions_record(key)
-                    && restrictions_record_id(key) != key
-            );
-            assert_eq!(restrictions_record_id(key), restrictions_record_id(key));
-        }
     }
 }

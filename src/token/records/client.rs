@@ -7,7 +7,7 @@
 //! They are stored as objects of reserved owner ids, so no object search finds them. Older builds preserve them
 //! unchanged.
 
-use crate::records::directory::is_directory_record;
+use crate::records::class::{RecordClass, flip_user_and_counter_id};
 use crate::records::issuer::Issuer;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
@@ -19,11 +19,8 @@ use strongroom_store::{
     WriteTransaction,
 };
 
-/// The reserved owner id of client records.
-pub(crate) const CLIENT_OWNER: Id = Id([0xfe; 16]);
-/// The reserved owner id of logout counters: empty records, one per user whose logins were ever ended. The record id is
-/// the user id with all bits inverted, and the record version is the count.
-pub(super) const LOGOUT_COUNTER_OWNER: Id = Id([0xfd; 16]);
+/// The owners of all records that this module keeps. Marks and directory entries have the second too.
+const OWNERS: [Id; 2] = [RecordClass::Client.reserved_owner(), RecordClass::LogoutCounter.reserved_owner()];
 
 /// The derivation label of the key that encrypts the records of enrolled clients and logout counters.
 pub(super) const RECORD_KEY_DERIVATION_LABEL: &[u8] = b"clients";
@@ -69,11 +66,6 @@ pub struct Client {
     pub(crate) credential_digest: Vec<u8>,
     /// The secret that encrypts the client's login tickets. The allocator wipes the memory when it is freed.
     pub(crate) ticket_secret: Vec<u8>,
-}
-
-/// Returns whether a record is a client record, a logout counter or a directory record.
-pub fn is_client_record(header: &RecordHeader) -> bool {
-    header.kind == RecordKind::Object && [CLIENT_OWNER, LOGOUT_COUNTER_OWNER].contains(&header.owner)
 }
 
 fn credential_index_term(credential_digest: &[u8]) -> IndexTerm {
@@ -137,7 +129,11 @@ impl Client {
     }
 
     pub(crate) fn ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
-        Ok(records.find(RecordKind::Object, &[CLIENT_OWNER], &[])?.iter().map(|header| header.id).collect())
+        Ok(records
+            .find(RecordKind::Object, &[RecordClass::Client.reserved_owner()], &[])?
+            .iter()
+            .map(|header| header.id)
+            .collect())
     }
 
     /// Finds the client with this credential digest.
@@ -146,7 +142,11 @@ impl Client {
         credential_digest: &[u8],
     ) -> Result<Option<Client>> {
         let Some(header) = records
-            .find(RecordKind::Object, &[CLIENT_OWNER], &[credential_index_term(credential_digest)])?
+            .find(
+                RecordKind::Object,
+                &[RecordClass::Client.reserved_owner()],
+                &[credential_index_term(credential_digest)],
+            )?
             .pop()
         else {
             return Ok(None);
@@ -179,7 +179,7 @@ impl Client {
         self.issuer.iter().for_each(|issuer| fields.set(ISSUER_FIELD, Value::Bytes(encode(issuer))));
         write_next_version(
             change,
-            CLIENT_OWNER,
+            RecordClass::Client,
             self.id,
             self.officer_changes,
             &fields.encode(),
@@ -191,13 +191,13 @@ impl Client {
 /// Writes the next version of a record.
 fn write_next_version(
     change: &mut WriteTransaction<'_>,
-    owner: Id,
+    class: RecordClass,
     id: Id,
     strictness: u32,
     body: &[u8],
     terms: &[IndexTerm],
 ) -> Result<()> {
-    let version = load_record_version(change, id)? + 1;
+    let (version, owner) = (load_record_version(change, id)? + 1, class.reserved_owner());
     let (author, key) = (change.token_id(), change.derived_secret(RECORD_KEY_DERIVATION_LABEL));
     let mut header =
         RecordHeader { kind: RecordKind::Object, id, version, epoch: 1, author, owner, flags: 0 };
@@ -210,28 +210,21 @@ fn load_record_version(records: &impl ReadRecords, id: Id) -> Result<u64> {
     Ok(records.load_current(id)?.map_or(0, |record| record.header.version))
 }
 
-/// Converts a user id to the id of the record that holds the user's logout counter, or back, by inverting all bits.
-pub(crate) fn flip_user_and_counter_id(id: Id) -> Id {
-    Id(id.0.map(|byte| !byte))
-}
-
 /// Returns a user's logout counter: how many times all their logins were ended.
 pub(crate) fn logout_count(records: &impl ReadRecords, user: Id) -> Result<u64> {
     load_record_version(records, flip_user_and_counter_id(user))
 }
 
-/// Returns the user id and the count if `header` belongs to a logout counter.
+/// Returns the user id and the count if `header` belongs to a logout counter or a mark.
 pub(crate) fn parse_logout_counter(header: &RecordHeader) -> Option<(Id, u64)> {
-    (header.kind == RecordKind::Object
-        && header.owner == LOGOUT_COUNTER_OWNER
-        && !is_directory_record(header))
-    .then(|| (flip_user_and_counter_id(header.id), header.version))
+    matches!(RecordClass::of(header), RecordClass::LogoutCounter | RecordClass::Mark)
+        .then(|| (flip_user_and_counter_id(header.id), header.version))
 }
 
 /// Ends all current logins of a user. Call this before changing the user's record, so that other hosts receive the new
 /// counter before that change.
 pub(crate) fn increment_logout_counter(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
-    write_next_version(change, LOGOUT_COUNTER_OWNER, flip_user_and_counter_id(user), 0, &[], &[])
+    write_next_version(change, RecordClass::LogoutCounter, flip_user_and_counter_id(user), 0, &[], &[])
 }
 
 /// Raises logout counters to at least these values, so that logins that were ended stay invalid after a restore.
@@ -245,7 +238,7 @@ pub(crate) fn raise_logout_counters(change: &mut WriteTransaction<'_>, counters:
 /// Returns all logout counters, and with them all marks (`marks.rs`).
 pub(crate) fn load_logout_counters(records: &impl ReadRecords) -> Result<Vec<(Id, u64)>> {
     Ok(records
-        .find(RecordKind::Object, &[LOGOUT_COUNTER_OWNER], &[])?
+        .find(RecordKind::Object, &[RecordClass::LogoutCounter.reserved_owner()], &[])?
         .iter()
         .filter_map(parse_logout_counter)
         .collect())
@@ -269,14 +262,14 @@ pub(crate) fn is_marked_as_revoked(records: &impl ReadRecords, certificate_diges
 
 /// Returns all client records and logout counters.
 pub(crate) fn load_client_rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
-    let headers = records.find(RecordKind::Object, &[CLIENT_OWNER, LOGOUT_COUNTER_OWNER], &[])?;
+    let headers = records.find(RecordKind::Object, &OWNERS, &[])?;
     headers.into_iter().filter_map(|header| records.full_record(header.id).transpose()).collect()
 }
 
 /// Replaces all client records and logout counters with `others`, but keeps the format marker. The token must not be in
 /// a cluster.
 pub(crate) fn replace_client_rows(change: &mut WriteTransaction<'_>, others: &[RecordRow]) -> Result<()> {
-    for header in change.find(RecordKind::Object, &[CLIENT_OWNER, LOGOUT_COUNTER_OWNER], &[])? {
+    for header in change.find(RecordKind::Object, &OWNERS, &[])? {
         if header.id != FORMAT_MARKER_ID {
             change.remove(RecordKind::Object, header.id)?;
         }

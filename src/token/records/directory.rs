@@ -5,7 +5,8 @@
 //! count them as objects, and drop them when a token leaves its cluster. Each has a random id and one writer, so hosts
 //! never conflict over one. Nothing here verifies a signature.
 
-use crate::records::client::{LOGOUT_COUNTER_OWNER, RECORD_KEY_DERIVATION_LABEL};
+use crate::records::class::{RecordClass, generate_directory_id};
+use crate::records::client::RECORD_KEY_DERIVATION_LABEL;
 use crate::records::issuer::Issuer;
 use strongroom_base::codec::{DecodeLimits, Fields, Reader, Writer};
 use strongroom_base::error::Result;
@@ -13,8 +14,6 @@ use strongroom_model::Id;
 use strongroom_protocol::directory::{MAX_MEMBERS, MemberAddress, SignedMemberList};
 use strongroom_store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
-/// The start of each directory record's id, which distinguishes it from a logout counter.
-const ID_PREFIX: &[u8] = b"director";
 /// The tag of the search term, with an empty value, that all directory records have.
 const SEARCH_TERM_TAG: u64 = 50;
 
@@ -78,19 +77,14 @@ impl DirectoryEntry {
     }
 }
 
-pub fn is_directory_record(header: &RecordHeader) -> bool {
-    header.kind == RecordKind::Object
-        && header.owner == LOGOUT_COUNTER_OWNER
-        && header.id.0.starts_with(ID_PREFIX)
-}
-
 fn search_terms() -> [IndexTerm; 1] {
     [(SEARCH_TERM_TAG, Vec::new())]
 }
 
 pub(crate) fn list_headers(records: &impl ReadRecords) -> Result<Vec<RecordHeader>> {
-    let mut headers = records.find(RecordKind::Object, &[LOGOUT_COUNTER_OWNER], &search_terms())?;
-    headers.retain(is_directory_record);
+    let mut headers =
+        records.find(RecordKind::Object, &[RecordClass::DirectoryEntry.reserved_owner()], &search_terms())?;
+    headers.retain(|header| RecordClass::of(header) == RecordClass::DirectoryEntry);
     Ok(headers)
 }
 
@@ -112,12 +106,12 @@ pub(crate) fn save(
     entry: &[u8],
     replaced: Option<RecordHeader>,
 ) -> Result<()> {
-    let mut new_id = Id::random()?;
-    new_id.0[..ID_PREFIX.len()].copy_from_slice(ID_PREFIX);
+    let new_id = generate_directory_id()?;
     // Leave alone a record that another member has given a rank with which it would win against the next version.
     let replaced = replaced.filter(|old| old.flags == 0 && old.version < u64::from(u32::MAX));
     let (id, version) = replaced.map_or((new_id, 1), |old| (old.id, old.version + 1));
-    let (kind, author, owner) = (RecordKind::Object, change.author(), LOGOUT_COUNTER_OWNER);
+    let (kind, author, owner) =
+        (RecordKind::Object, change.author(), RecordClass::DirectoryEntry.reserved_owner());
     let header = RecordHeader { kind, id, version, epoch: 1, author, owner, flags: 0 };
     let key = change.derived_secret(RECORD_KEY_DERIVATION_LABEL);
     change.put(header, BodyKey::Data(&key), entry, &search_terms())

@@ -3,24 +3,12 @@
 //! A mark has the form of a logout counter (`client.rs`), which every release replicates, backs up and never lowers.
 //! A counter is raised by counting up, so a mark's value must stay small.
 
+use crate::records::class::mark_subject;
 use crate::records::client;
 use strongroom_base::error::Result;
 use strongroom_crypto::Hash;
 use strongroom_model::Id;
 use strongroom_store::{ReadRecords, WriteTransaction};
-
-/// The start of the id that stands in for a user's in a mark.
-const SUBJECT_PREFIX: &[u8] = b"mark";
-
-/// Returns whether the logout counter of this subject is a mark.
-pub(crate) fn is_mark(subject: Id) -> bool {
-    subject.0.starts_with(SUBJECT_PREFIX)
-}
-
-/// Returns whether the record with this id is a mark.
-pub(crate) fn is_mark_record(id: Id) -> bool {
-    is_mark(client::flip_user_and_counter_id(id))
-}
 
 /// What a mark is about. Its value is 0 until it is first written.
 #[derive(Clone, Copy)]
@@ -82,7 +70,7 @@ impl Mark<'_> {
         };
         let digest =
             Hash::Sha256.digest(&[b"strongroom mark ", name.as_bytes(), b"\0", &parts.concat()].concat());
-        Id([SUBJECT_PREFIX, &digest].concat().first_chunk().copied().unwrap_or_default())
+        mark_subject(&digest)
     }
 
     pub(crate) fn read(self, records: &impl ReadRecords) -> Result<u64> {

@@ -2,6 +2,7 @@
 //! makes no access decisions.
 #![deny(clippy::cast_possible_truncation)]
 
+pub mod class;
 pub mod client;
 pub mod directory;
 pub(crate) mod earlier_keys;

@@ -3,6 +3,7 @@
 //!
 //! User records and the token record share one range of field tags. Tags 19, 21, 29, and 35 and above are unused.
 
+use crate::records::class::RecordClass;
 use crate::records::earlier_keys::EarlierKeys;
 use crate::records::host;
 use crate::records::resets::{
@@ -16,9 +17,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 use strongroom_model::token::Role;
-use strongroom_store::{
-    AUDITOR_OWNER, BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction,
-};
+use strongroom_store::{BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction};
 
 const NAME_FIELD: u64 = 1;
 /// The role: 0 for an officer, 1 for a user, 2 for an auditor.
@@ -141,7 +140,7 @@ impl User {
     pub fn new(name: &str, role: Role, author: Id, kdf_params: KdfParams) -> Result<User> {
         let (kind, owner) = match role {
             Role::Officer | Role::User => (RecordKind::User, Id::NONE),
-            Role::Auditor => (RecordKind::Object, AUDITOR_OWNER),
+            Role::Auditor => (RecordKind::Object, RecordClass::Auditor.reserved_owner()),
             Role::Appliance => return Err(build_no_such_user_error(host::NAME)),
         };
         let header = RecordHeader { kind, id: Id::random()?, version: 0, epoch: 1, author, owner, flags: 0 };
@@ -408,7 +407,11 @@ pub(crate) trait ReadUsers: ReadRecords {
 
     /// Returns the ids of all auditors, whom a listing of [`RecordKind::User`] leaves out.
     fn auditor_ids(&self) -> Result<Vec<Id>> {
-        Ok(self.find(RecordKind::Object, &[AUDITOR_OWNER], &[])?.iter().map(|header| header.id).collect())
+        Ok(self
+            .find(RecordKind::Object, &[RecordClass::Auditor.reserved_owner()], &[])?
+            .iter()
+            .map(|header| header.id)
+            .collect())
     }
 
     fn decrypt_user(&self, record: &Record) -> Result<User> {
@@ -419,7 +422,9 @@ pub(crate) trait ReadUsers: ReadRecords {
     /// name; the one with the lower id is then returned. An older release may give an auditor's name to a new user. The
     /// name then means that user, as it does in that release.
     fn user_named(&self, name: &str) -> Result<Option<User>> {
-        for (kind, scope) in [(RecordKind::User, Id::NONE), (RecordKind::Object, AUDITOR_OWNER)] {
+        for (kind, scope) in
+            [(RecordKind::User, Id::NONE), (RecordKind::Object, RecordClass::Auditor.reserved_owner())]
+        {
             for header in self.find(kind, &[scope], &[name_index_term(name)])? {
                 if let Some(user) = self.user(header.id)?.filter(|user| user.name == name) {
                     return Ok(Some(user));

@@ -5,6 +5,7 @@
 //! file format 5, and writes backups and join responses of format 2. The marker has the form of a logout counter, so it
 //! is replicated and backed up, counts as no object, and survives every restore.
 
+use crate::records::class::flip_user_and_counter_id;
 use crate::records::{REGISTRY_ID, client};
 use crate::replica::feature_levels::{self, TWO_PERSON_CONTROL_LEVEL};
 use strongroom_base::error::{Error, Result};
@@ -49,5 +50,5 @@ pub(crate) fn raise_formats(change: &mut WriteTransaction<'_>) -> Result<()> {
             members.unknown.join(", ")
         )));
     }
-    client::increment_logout_counter(change, client::flip_user_and_counter_id(FORMAT_MARKER_ID))
+    client::increment_logout_counter(change, flip_user_and_counter_id(FORMAT_MARKER_ID))
 }

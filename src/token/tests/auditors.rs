@@ -27,7 +27,7 @@ pub(crate) fn assert_hidden_from_older_releases(token: &Token, id: Id) {
     let header = row.record.header;
     assert_eq!((header.kind as u8, header.owner, row.keys.len()), (3, Id([0xfc; 16]), 0));
     // They drop the records of clients in a restore or clone, and decode those of restrictions.
-    assert!(!records::client::is_client_record(&header) && !is_restrictions_record(id));
+    assert!(RecordClass::of(&header) == RecordClass::Auditor && !records::class::is_restrictions_record(id));
     // They do not re-encrypt a private object for a new epoch.
     assert_eq!(header.epoch, 1);
 }

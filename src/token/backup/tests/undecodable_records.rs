@@ -1,7 +1,7 @@
 //! Tests of records that are authentic, but that no decoder accepts.
 
 use super::*;
-use crate::records::client::CLIENT_OWNER;
+use crate::records::class::RecordClass;
 use strongroom_store::{BodyKey, ReadRecords, RecordHeader, RecordKind};
 
 fn store_undecodable_record(token: &Token, owner: Id, key: BodyKey<'_>) -> Id {
@@ -35,6 +35,7 @@ fn both_verifications_name_the_record_and_a_public_object_stops_no_restore() {
     }
 
     let key = token.store().unwrap().derived_secret(b"clients");
-    let (_, may_stop_restore) = verify(store_undecodable_record(&token, CLIENT_OWNER, BodyKey::Data(&key)));
+    let (_, may_stop_restore) =
+        verify(store_undecodable_record(&token, RecordClass::Client.reserved_owner(), BodyKey::Data(&key)));
     assert!(may_stop_restore);
 }

@@ -6,9 +6,8 @@
 use super::undecrypted::{is_retired, version_headers};
 use crate::audit::Event;
 use crate::audit_log::for_each_entry;
-use crate::objects::restrictions::{
-    is_restrictions_record, list_restricted_key_ids, load_for_series, restored_marker_term,
-};
+use crate::objects::restrictions::{list_restricted_key_ids, load_for_series, restored_marker_term};
+use crate::records::class::RecordClass;
 use crate::{Access, Token};
 use cryptoki_sys::CKA_LABEL;
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,7 +88,7 @@ fn inactive_versions(store: &Store) -> Result<BTreeMap<Id, Id>> {
     // Rotating a key rewrites the record of its first version. So a record that was written only once cannot be the
     // first version of a rotated key.
     let may_begin_series = |header: &&RecordHeader| {
-        header.version > 1 && header.owner != Id::NONE && !is_restrictions_record(header.id)
+        header.version > 1 && header.owner != Id::NONE && RecordClass::of(header) == RecordClass::Object
     };
     let mut all_series: BTreeSet<Id> =
         store.list(RecordKind::Object)?.iter().filter(may_begin_series).map(|header| header.id).collect();
