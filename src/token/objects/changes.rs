@@ -5,6 +5,7 @@
 //! each version's record. Other attributes, such as the label, belong to one version. A session can also limit its
 //! changes to one version ([`Token::limit_changes_to_one_version`]).
 
+use super::change_plan::{ChangeCircumstances, ChangePlan, ChangeRequest};
 use super::rotation::{self, rewrite_object};
 use super::sharing::{self, SharingChange, find_recipient};
 use super::{format_attribute_names, restrictions};
@@ -13,7 +14,7 @@ use crate::audit_log::WriteAuditLog;
 use crate::policy::{self, Operation, attacks};
 use crate::records::login::{check_login_valid, open_data_key};
 use crate::records::object::{DecryptedObject, build_conflict_error};
-use crate::transaction::{WriteDurability, retry_on_conflict};
+use crate::transaction::retry_on_conflict;
 use crate::{Access, Login, Token};
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -24,9 +25,7 @@ use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SUSPENDED, check_values,
 };
-use strongroom_model::object::restrictions::{
-    apply_restriction_changes, has_reversible_restriction, is_restriction,
-};
+use strongroom_model::object::restrictions::{apply_restriction_changes, has_reversible_restriction};
 use strongroom_model::object::{Object, Template, Value, rules, template, version};
 use strongroom_model::token::Handle;
 use strongroom_store::{BodyKey, ReadRecords, WriteTransaction};
@@ -66,53 +65,19 @@ fn build_change_audit_entries(object: &Object, changes: &Template) -> Vec<Pendin
     audit_entries
 }
 
-/// A requested change to an object.
-struct ChangeRequest<'a> {
-    sharing_changes: &'a [SharingChange],
-    suspended: Option<Value>,
-    changes: Template,
-}
-
-impl ChangeRequest<'_> {
-    /// Returns the requested attribute changes, including suspension.
-    fn attributes(&self) -> Template {
-        let suspended = self.suspended.iter().map(|value| (CKA_STRONGROOM_SUSPENDED, value.clone()));
-        self.changes.iter().cloned().chain(suspended).collect()
-    }
-
-    /// Returns the requested attribute changes that restrict how the key may be used.
-    fn restrictions(&self) -> Template {
-        self.attributes().into_iter().filter(|(kind, _)| is_restriction(*kind)).collect()
-    }
-
-    /// Returns whether any part of the request applies to all versions of a key.
-    fn affects_all_versions(&self) -> bool {
-        !self.sharing_changes.is_empty() || !self.restrictions().is_empty()
-    }
-
-    /// Returns the durability of the change. A suspension must not wait for etcd, unless it comes with other changes.
-    fn durability(&self, session: u64) -> WriteDurability {
-        let has_other_changes = !(self.sharing_changes.is_empty() && self.changes.is_empty());
-        match self.suspended {
-            Some(Value::Bool(true)) if !has_other_changes => WriteDurability::Revocation(session),
-            _ => WriteDurability::ForSession(session),
-        }
-    }
-
-    fn authorize_sharing_changes(
-        &self,
-        access: Access<'_>,
-        key: &Key,
-        found: Option<&DecryptedObject>,
-    ) -> Result<()> {
-        self.sharing_changes.iter().try_for_each(|change| {
-            let operation = match change {
-                SharingChange::TransferTo(_) => Operation::Transfer,
-                _ => Operation::Share,
-            };
-            policy::check_object_permission(access, operation, key, found)
-        })
-    }
+fn authorize_sharing_changes(
+    sharing_changes: &[SharingChange],
+    access: Access<'_>,
+    key: &Key,
+    found: Option<&DecryptedObject>,
+) -> Result<()> {
+    sharing_changes.iter().try_for_each(|change| {
+        let operation = match change {
+            SharingChange::TransferTo(_) => Operation::Transfer,
+            _ => Operation::Share,
+        };
+        policy::check_object_permission(access, operation, key, found)
+    })
 }
 
 /// Returns the users who gain (true) or lose (false) access through these changes.
@@ -135,6 +100,38 @@ fn compute_access_changes(
         }
     }
     Ok(shares)
+}
+
+/// States the change in the key's restrictions record, if it restricts the key or changes who may use it.
+fn record_restrictions(
+    change: &mut WriteTransaction<'_>,
+    found: &DecryptedObject,
+    request: &ChangeRequest<'_>,
+    access_changes: &[(Id, bool)],
+    plan: &ChangePlan,
+) -> Result<()> {
+    let restriction_changes = request.restrictions();
+    if restriction_changes.is_empty() && access_changes.is_empty() {
+        return Ok(());
+    }
+    let only_version = (!plan.includes_other_versions).then_some(found.header.id.0);
+    restrictions::update_for_owner(change, found, |restrictions, author| {
+        restrictions.record_changes(author, &restriction_changes, only_version);
+        for (user, shared) in access_changes {
+            restrictions.record_sharing(author, user.0, *shared, only_version);
+        }
+    })
+}
+
+/// Audits the revoked shares of an object whose record is not written. Writing it would audit them.
+fn audit_revocations(
+    change: &mut WriteTransaction<'_>,
+    login: &Arc<Login>,
+    id: Id,
+    access_changes: &[(Id, bool)],
+) -> Result<()> {
+    let mut revoked = access_changes.iter().filter(|(user, shared)| !shared && *user != login.user);
+    revoked.try_for_each(|(user, _)| sharing::audit_access_change(change, login, Event::Unshare, id, *user))
 }
 
 /// Writes the next revision of a record. A public object stores its owner as an attribute.
@@ -338,7 +335,9 @@ impl Token {
                 None if !request.affects_all_versions() => false,
                 None => *applies_to_all.insert(self.should_apply_change_to_all_versions(access, &found)?),
             };
-            self.write_changes(access, found, object, audit_entries, &request, applies_to_all)
+            let is_closed_and_stale = found.key.is_closed() && self.freshness().stale_reason.is_some();
+            let plan = request.plan(ChangeCircumstances { applies_to_all, is_closed_and_stale });
+            self.write_changes(access, found, object, audit_entries, &request, &plan)
         })
     }
 
@@ -350,7 +349,7 @@ impl Token {
         key: &Key,
         request: &ChangeRequest<'_>,
     ) -> Result<(Object, Vec<PendingAuditEntry>)> {
-        request.authorize_sharing_changes(access, key, found)?;
+        authorize_sharing_changes(request.sharing_changes, access, key, found)?;
         let (mut object, mut audit_entries) = (key.object().clone(), Vec::new());
         // Owner, sharing and suspension may change even if an object is not CKA_MODIFIABLE.
         if request.sharing_changes.is_empty() && request.suspended.is_none() || !request.changes.is_empty() {
@@ -378,86 +377,63 @@ impl Token {
         object: Object,
         mut audit_entries: Vec<PendingAuditEntry>,
         request: &ChangeRequest<'_>,
-        applies_to_all: bool,
+        plan: &ChangePlan,
     ) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
-        let restriction_changes = request.restrictions();
         let id = found.header.id;
-        let mut others = if request.affects_all_versions() {
+        let mut others = if plan.includes_other_versions {
             self.find_other_own_versions(access, &found)?
         } else {
             Vec::new()
         };
-        let other_ids: Vec<_> = others.iter().map(|other| other.header.id.0).collect();
-        let only_version = (!applies_to_all).then_some(id.0);
-        if !applies_to_all {
-            others.clear();
-        }
         audit_entries.extend(audit_suspension_of_others(request, &found, &others));
-        match request.sharing_changes {
-            [] if restriction_changes.is_empty() => others.clear(),
-            changes if find_recipient(changes).is_some() => {
-                others.extend(self.find_related_objects(access, others.iter().chain([&found]))?);
-            }
-            _ => {}
+        let audited_others =
+            others.iter().filter(|_| plan.audits_other_versions).map(|other| other.header.id);
+        let audited: Vec<Id> = [id].into_iter().chain(audited_others).collect();
+        if plan.includes_related_objects {
+            others.extend(self.find_related_objects(access, others.iter().chain([&found]))?);
         }
-        let is_closed_and_stale = found.key.is_closed() && self.freshness().stale_reason.is_some();
         let written = self.write(&*self.store()?, request.durability(access.session), |change| {
             check_login_valid(change, login)?;
             self.apply_trust_rules(change, login, &found, &object, &request.changes)?;
-            let is_free = self.require_change_approval(
+            let attributes = request.attributes();
+            let needs_no_approval = self.require_change_approval(
                 change,
                 login,
                 &found,
                 &others,
-                &request.attributes(),
+                &attributes,
                 request.sharing_changes,
             )?;
             let was_unreadable = restrictions::is_unreadable(change, &found)?;
             let access_changes = compute_access_changes(change, id, request.sharing_changes)?;
-            if !(restriction_changes.is_empty() && access_changes.is_empty()) {
-                restrictions::update_for_owner(change, &found, |restrictions, author| {
-                    restrictions.record_changes(author, &restriction_changes, only_version);
-                    for (user, shared) in &access_changes {
-                        restrictions.record_sharing(author, user.0, *shared, only_version);
-                    }
-                })?;
-            }
+            record_restrictions(change, &found, request, &access_changes, plan)?;
             for audit_entry in audit_entries {
-                let all =
-                    if applies_to_all && !restriction_changes.is_empty() { &other_ids[..] } else { &[] };
-                let audit_entry = all
-                    .iter()
-                    .fold(audit_entry.object(id), |audit_entry, other| audit_entry.object(Id(*other)));
-                change.audit(access.login, audit_entry)?;
+                change.audit(
+                    access.login,
+                    audited.iter().copied().fold(audit_entry, PendingAuditEntry::object),
+                )?;
             }
-            // A stale host only restricts a closed key. A new record could win against what the approvers have changed.
-            if is_free && is_closed_and_stale {
-                let mut revoked =
-                    access_changes.iter().filter(|(user, shared)| !shared && *user != login.user);
-                return revoked.try_for_each(|(user, _)| {
-                    sharing::audit_access_change(change, login, Event::Unshare, id, *user)
-                });
+            if needs_no_approval && plan.only_restricts_without_approval {
+                return audit_revocations(change, login, id, &access_changes);
             }
             write_named_object(change, login, &found, object, request, was_unreadable)?;
             for other in &others {
                 write_related_object(change, login, other, request, was_unreadable)?;
             }
-            if let Some(recipient) = find_recipient(request.sharing_changes) {
-                restrictions::record_versions_of(change, &found, recipient)?;
+            match find_recipient(request.sharing_changes) {
+                Some(recipient) => restrictions::record_versions_of(change, &found, recipient),
+                None => Ok(()),
             }
-            Ok(())
         });
         // A pending change is in effect on this host, so the cached keys are outdated then too.
-        if !matches!(Code::of_result(&written), None | Some(Code::Pending)) {
-            return written;
+        if matches!(Code::of_result(&written), None | Some(Code::Pending)) {
+            let mut index = self.lock_handles_for_change();
+            if plan.invalidates_restrictions {
+                index.invalidate_restrictions();
+            }
+            others.iter().chain([&found]).for_each(|one| index.evict(one.header.id));
         }
-        let mut index = self.lock_handles_for_change();
-        let concerns_copies = request.changes.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
-        if !restriction_changes.is_empty() || !request.sharing_changes.is_empty() || concerns_copies {
-            index.invalidate_restrictions();
-        }
-        others.iter().chain([&found]).for_each(|one| index.evict(one.header.id));
         written
     }
 }

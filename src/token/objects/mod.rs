@@ -4,6 +4,7 @@
 mod cache;
 mod cache_view;
 pub(crate) mod certified_rotation;
+mod change_plan;
 mod changes;
 pub(crate) mod closed;
 mod find;
