@@ -8,6 +8,7 @@
 
 mod pairing;
 pub(crate) mod pending;
+mod plan;
 pub(crate) mod undecrypted;
 mod without_active;
 
@@ -22,6 +23,7 @@ use crate::records::user::ReadUsers;
 use crate::transaction::{WriteDurability, retry_on_conflict};
 use crate::{Access, Login, Token};
 use cryptoki_sys::*;
+use plan::{NamedVersion, OtherVersion, RotationPlan, plan_rotation};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
@@ -205,6 +207,15 @@ fn generate_next_key_pair(
     Ok((new_public, new_private))
 }
 
+fn describe_other_version(named: &Object, other: &DecryptedObject) -> OtherVersion {
+    let (object, belongs) = (other.key.object(), belongs_with_key(other, named));
+    OtherVersion {
+        is_predecessor: belongs && is_pending_successor_of(named, object),
+        is_successor: belongs && is_pending_successor_of(object, named),
+        is_usable: !version::is_retired(object) || version::is_retired_key_in_grace_period(object),
+    }
+}
+
 impl Token {
     /// Replaces the caller's private or secret key with a new version, along with its public key.
     ///
@@ -242,93 +253,45 @@ impl Token {
         let (found, key) = self.resolve_and_authorize(access, Operation::Rotate, handle)?;
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let found = found.ok_or(Error::ActionProhibited)?;
-        if version::is_retired(key.object()) {
-            return match activation {
-                Activation::Immediate { compromised } => {
-                    self.rotate_without_active(access, found, compromised)
-                }
-                Activation::Pending => {
-                    Err(Error::ActionProhibited.because("a newer version has replaced this one"))
-                }
-            };
-        }
-        let family = self.find_own_key_versions(access, key.object())?;
-        let precedes = |other: &DecryptedObject| {
-            is_pending_successor_of(key.object(), other.key.object()) && belongs_with_key(other, key.object())
+        let mut others = self.find_own_key_versions(access, key.object())?;
+        others.retain(|other| other.header.id != found.header.id);
+        let named = NamedVersion {
+            is_secret_key: key.class() == CKO_SECRET_KEY,
+            is_retired: version::is_retired(key.object()),
         };
-        if family.iter().any(precedes) {
-            return Err(Error::ActionProhibited.because("this version is pending: rotate the active one"));
-        }
-        let is_pending = |other: &&DecryptedObject| {
-            is_pending_successor_of(other.key.object(), key.object()) && belongs_with_key(other, key.object())
+        let described: Vec<_> =
+            others.iter().map(|other| describe_other_version(key.object(), other)).collect();
+        let (also_retired, inherits_id) = match plan_rotation(activation, named, &described)? {
+            RotationPlan::ReplaceRetired { compromised } => {
+                return self.rotate_without_active(access, found, compromised);
+            }
+            RotationPlan::KeepPending(index) => return self.build_rotation_result(access, &others[index]),
+            RotationPlan::AddPending => (None, false),
+            RotationPlan::Replace { also_retired, inherits_id } => {
+                self.check_may_retire(key.object())?;
+                (Some(also_retired), inherits_id)
+            }
         };
-        match (activation, family.iter().rfind(is_pending)) {
-            // Fail if a secret key already has a pending version. That version is never activated automatically, so
-            // reporting success would hide the fact that the key was not rotated.
-            (Activation::Pending, Some(_)) if key.class() == CKO_SECRET_KEY => {
-                let reason = "the key has a pending version already: run `strongroom key rotate KEY --finish` to activate it";
-                return Err(Error::ActionProhibited.because(reason));
-            }
-            (Activation::Pending, Some(next)) => return self.build_rotation_result(access, next),
-            (Activation::Pending, None) => {}
-            (Activation::Immediate { .. }, _) => {
-                attacks::check_attribute_change(
-                    self.relaxed_rules(),
-                    key.object(),
-                    &version::retire(key.object()),
-                )?;
-            }
-        }
-        let old_id = found.header.id;
-        // Never reuse a version number, whether of a pending version or of an active one that was deleted or dropped.
-        let highest_recorded = self
-            .load_key_restrictions(&*self.store()?, key.object(), old_id)?
-            .map_or(1, |key_restrictions| key_restrictions.highest_version_number());
-        let number = 1 + family
-            .iter()
-            .map(|other| version::number(other.key.object()))
-            .fold(highest_recorded.max(1), u64::max);
-        let (mut rotations, mut replaced) = self.generate_next_version(access, login, found, &key)?;
-        if activation != Activation::Pending {
-            replaced.extend(self.find_certificates(access, &key)?);
-            // Also retire pending versions, and replaced versions that may still sign for a short grace period. Anyone
-            // who could use the current version could use those too.
-            let is_usable = |other: &DecryptedObject| {
-                !version::is_retired(other.key.object())
-                    || version::is_retired_key_in_grace_period(other.key.object())
-            };
-            for other in family.into_iter().filter(|other| other.header.id != old_id && is_usable(other)) {
-                attacks::check_attribute_change(
-                    self.relaxed_rules(),
-                    other.key.object(),
-                    &version::retire(other.key.object()),
-                )?;
-                replaced.extend(self.unretired_public_keys(access, &other.key)?);
-                replaced.push(other);
+        let number = self.next_version_number(&found, &others)?;
+        let (mut rotations, further_public_keys) = self.generate_next_version(access, login, found, &key)?;
+        let mut replaced = Vec::new();
+        match also_retired {
+            None => self.label_as_pending(access, &key, &mut rotations)?,
+            Some(indexes) => {
+                replaced.extend(further_public_keys);
+                replaced.extend(self.find_certificates(access, &key)?);
+                for (_, other) in others.into_iter().enumerate().filter(|(index, _)| indexes.contains(index))
+                {
+                    self.check_may_retire(other.key.object())?;
+                    replaced.extend(self.unretired_public_keys(access, &other.key)?);
+                    replaced.push(other);
+                }
             }
         }
         for rotation in &mut rotations {
             rotation.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
-            match activation {
-                // For a secret key, the new version does not inherit `CKA_ID`, because the old version keeps it. See
-                // `version::retire_immediately`.
-                Activation::Immediate { .. } if key.class() == CKO_SECRET_KEY => {}
-                Activation::Immediate { .. } => {
-                    version::copy_cka_id_from_replaced_key(&mut rotation.new, key.object())
-                }
-                Activation::Pending => {
-                    replaced.clear();
-                    let mut label = rotation.new.bytes(CKA_LABEL).to_vec();
-                    if label.is_empty() {
-                        // Java puts the label on the certificate and not on the key, so fall back to the certificate's
-                        // label.
-                        let certificates = self.find_certificates(access, &key)?;
-                        label = certificates
-                            .first()
-                            .map_or(label, |other| other.key.object().bytes(CKA_LABEL).to_vec());
-                    }
-                    rotation.new.set(CKA_LABEL, Value::Bytes(self.pending_version_label(access, &label)?));
-                }
+            if inherits_id {
+                version::copy_cka_id_from_replaced_key(&mut rotation.new, key.object());
             }
             attacks::check_new_object(self.relaxed_rules(), &rotation.new)?;
         }
@@ -339,6 +302,38 @@ impl Token {
         let mut handles = rotations.iter().map(|rotation| index.get_or_assign_handle(rotation.id));
         let key = handles.next().ok_or(Error::GeneralError)?;
         Ok(RotatedKey { key, public: handles.next(), version: number })
+    }
+
+    fn check_may_retire(&self, key: &Object) -> Result<()> {
+        attacks::check_attribute_change(self.relaxed_rules(), key, &version::retire(key))
+    }
+
+    /// No number is ever reused, whether of a pending version or of an active one that was deleted or dropped.
+    fn next_version_number(&self, named: &DecryptedObject, others: &[DecryptedObject]) -> Result<u64> {
+        let restrictions =
+            self.load_key_restrictions(&*self.store()?, named.key.object(), named.header.id)?;
+        let highest_recorded = restrictions.map_or(1, |restrictions| restrictions.highest_version_number());
+        let existing = others.iter().chain([named]).map(|one| version::number(one.key.object()));
+        Ok(1 + existing.fold(highest_recorded.max(1), u64::max))
+    }
+
+    fn label_as_pending(
+        &self,
+        access: Access<'_>,
+        key: &Key,
+        rotations: &mut [ObjectRotation],
+    ) -> Result<()> {
+        for rotation in rotations {
+            let mut label = rotation.new.bytes(CKA_LABEL).to_vec();
+            // Java puts the label on the certificate and not on the key, so fall back to the certificate's label.
+            if label.is_empty()
+                && let Some(certificate) = self.find_certificates(access, key)?.first()
+            {
+                label = certificate.key.object().bytes(CKA_LABEL).to_vec();
+            }
+            rotation.new.set(CKA_LABEL, Value::Bytes(self.pending_version_label(access, &label)?));
+        }
+        Ok(())
     }
 
     /// Stores the new version and retires what it replaces, in one transaction.
