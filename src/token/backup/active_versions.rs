@@ -10,6 +10,9 @@
 //!
 //! If a key was rotated while its versions had different owners, the versions of each owner count as a key of their own.
 
+#[cfg(test)]
+mod tests;
+
 use super::notices::RestoredKeyNotice;
 use super::restore::RestoreOutcome;
 use crate::objects::restrictions;
@@ -19,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::family::{ActiveVersion, KeyFamily, KeyVersion, VersionState};
-use strongroom_model::object::restrictions::Restrictions;
+use strongroom_model::object::restrictions::{Restrictions, StatementAuthor};
 use strongroom_store::{RecordRow, WriteTransaction};
 
 /// The rotation state of one key, in the token or in a backup.
@@ -148,6 +151,21 @@ impl<'a> RotationStateComparison<'a> {
             _ => restored.iter().any(|id| self.is_active_or_pending(&self.backup, *id)),
         }
     }
+}
+
+/// What becomes of the versions of one key, or of one owner's part of it.
+#[derive(Debug, PartialEq, Eq)]
+struct VersionPlan {
+    /// It may have been deleted.
+    active: Option<ActiveVersion>,
+    is_changed: bool,
+    /// The active version if it exists, and then the pending ones.
+    current: Vec<Id>,
+    /// For each version whose record is not retired: whether the restrictions must say that it is, because it would otherwise
+    /// count as pending.
+    retired_marks: BTreeMap<Id, bool>,
+    /// The current versions that were retired as stolen.
+    suspended: Vec<Id>,
 }
 
 /// A key whose active version was changed by the restore.
@@ -356,9 +374,8 @@ impl RotationStateComparison<'_> {
         Ok(changed)
     }
 
-    /// Writes this key's active, pending and retired versions to its restrictions record. `after` maps the id of each
-    /// version that exists after the restore to whether it is retired. The versions in `foreign` are another owner's.
-    /// Returns `None` unless the active version changed.
+    /// Decides which versions are active, pending and suspended, writes that to the key's restrictions record, and reports it.
+    /// The versions in `foreign` are another owner's. Returns `None` unless the active version changed.
     fn record_active_versions(
         &self,
         change: &mut WriteTransaction<'_>,
@@ -367,94 +384,103 @@ impl RotationStateComparison<'_> {
         foreign: &[Id],
         result: &mut RestoreOutcome,
     ) -> Result<Option<ChangedKey>> {
+        let plan = self.plan(restored, after);
+        restrictions::update_except(change, self.series, foreign, |key_restrictions, author| {
+            self.apply(&plan, key_restrictions, author)
+        })?;
+        Ok(self.report(plan, after, result))
+    }
+
+    /// `after` maps the ID of each version that exists after the restore to whether its record is retired.
+    fn plan(&self, restored: &BTreeSet<Id>, after: &BTreeMap<Id, bool>) -> VersionPlan {
         let (before, backup) = (self.before, &self.backup);
         let should_revert = self.should_revert_to_backup(restored, |id| after.contains_key(&id));
         let active = if should_revert { backup.active } else { before.active };
-        let unretired_versions: Vec<Id> =
-            after.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id).collect();
         let is_active = |id: Id| active.is_some_and(|active| active.id == id.0);
         let is_pending = |id: Id| {
             let state = if restored.contains(&id) { backup } else { before };
             self.is_active_or_pending(state, id) && !state.is_active(id) && self.is_newer(id, active)
         };
-        let mut current: Vec<Id> =
-            unretired_versions.iter().copied().filter(|id| is_active(*id) || is_pending(*id)).collect();
+        let unretired = after.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id);
+        let mut current: Vec<Id> = unretired.clone().filter(|id| is_active(*id) || is_pending(*id)).collect();
         current.sort_by_key(|id| (!is_active(*id), self.version_number(*id)));
+        VersionPlan {
+            active,
+            is_changed: before.active.map(|one| one.id) != active.map(|one| one.id),
+            retired_marks: unretired
+                .map(|id| (id, !current.contains(&id) && self.is_newer(id, active)))
+                .collect(),
+            suspended: current.iter().copied().filter(|id| self.was_retired_as_stolen(*id, active)).collect(),
+            current,
+        }
+    }
 
-        let is_compromised = |id: &Id| {
-            let compromised_below = before
-                .restrictions
-                .compromised_below_for(id.0)
-                .max(backup.restrictions.compromised_below_for(id.0));
-            let number = self.version_number(*id).or(active.map(|active| active.number + 1));
-            // A restore can reunite versions of which each had its own owner, and so its own successor.
-            let was_replaced = before
-                .restrictions
-                .active_for(id.0)
-                .is_some_and(|one| one.id != id.0 && !self.is_newer(*id, Some(one)));
-            (was_replaced || !before.is_active(*id) && !self.is_active_or_pending(before, *id))
-                && number.is_some_and(|n| n < compromised_below)
-        };
-        let suspended: Vec<Id> = current.iter().copied().filter(is_compromised).collect();
-        let is_changed = before.active.map(|one| one.id) != active.map(|one| one.id);
-        restrictions::update_except(change, self.series, foreign, |key_restrictions, author| {
-            // These differ if the restore has reunited versions that had different owners.
-            let recorded: Vec<_> = unretired_versions
-                .iter()
-                .map(|id| id.0)
-                .chain(active.map(|one| one.id))
-                .map(|id| key_restrictions.active_for(id))
-                .collect();
-            // A key that was never rotated needs no active version in its restrictions record: version 1 is implied.
-            let is_implied = !is_changed
-                && recorded.iter().all(Option::is_none)
-                && active.is_some_and(|one| one.number == 1);
-            match active {
-                Some(active) if !is_implied && recorded.iter().any(|one| *one != Some(active)) => {
-                    key_restrictions.record_restored_active_version(
-                        author,
-                        active,
-                        [&before.restrictions, &backup.restrictions],
-                    );
-                }
-                None if !current.is_empty() => key_restrictions.clear_active_version(),
-                _ => {}
-            }
-            for id in &unretired_versions {
-                key_restrictions.mark_retired(
-                    author,
-                    id.0,
-                    !current.contains(id) && self.is_newer(*id, active),
-                );
-            }
-            suspended.iter().for_each(|id| key_restrictions.suspend(author, id.0));
-        })?;
+    fn was_retired_as_stolen(&self, id: Id, active: Option<ActiveVersion>) -> bool {
+        let (before, backup) = (self.before, &self.backup);
+        let compromised_below = before
+            .restrictions
+            .compromised_below_for(id.0)
+            .max(backup.restrictions.compromised_below_for(id.0));
+        let number = self.version_number(id).or(active.map(|active| active.number + 1));
+        // A restore can reunite versions of which each had its own owner, and so its own successor.
+        let successor = before.restrictions.active_for(id.0);
+        let was_replaced = successor.is_some_and(|one| one.id != id.0 && !self.is_newer(id, Some(one)));
+        let was_retired = was_replaced || !before.is_active(id) && !self.is_active_or_pending(before, id);
+        was_retired && number.is_some_and(|number| number < compromised_below)
+    }
 
-        let first = current.first().map(Id::to_string);
-        let (versions, suspended) = (format_ids(after.keys()), format_ids(&suspended));
+    fn apply(&self, plan: &VersionPlan, key_restrictions: &mut Restrictions, author: StatementAuthor) {
+        // These differ if the restore has reunited versions that had different owners.
+        let versions = plan.retired_marks.keys().map(|id| id.0).chain(plan.active.map(|one| one.id));
+        let recorded: Vec<_> = versions.map(|id| key_restrictions.active_for(id)).collect();
+        // A key that was never rotated needs no active version in its restrictions record: version 1 is implied.
+        let is_implied = !plan.is_changed
+            && recorded.iter().all(Option::is_none)
+            && plan.active.is_some_and(|one| one.number == 1);
+        match plan.active {
+            Some(active) if !is_implied && recorded.iter().any(|one| *one != Some(active)) => {
+                let known = [&self.before.restrictions, &self.backup.restrictions];
+                key_restrictions.record_restored_active_version(author, active, known);
+            }
+            None if !plan.current.is_empty() => key_restrictions.clear_active_version(),
+            _ => {}
+        }
+        for (id, is_retired) in &plan.retired_marks {
+            key_restrictions.mark_retired(author, id.0, *is_retired);
+        }
+        plan.suspended.iter().for_each(|id| key_restrictions.suspend(author, id.0));
+    }
+
+    fn report(
+        &self,
+        plan: VersionPlan,
+        after: &BTreeMap<Id, bool>,
+        result: &mut RestoreOutcome,
+    ) -> Option<ChangedKey> {
+        let first = plan.current.first().map(Id::to_string);
+        let (versions, suspended) = (format_ids(after.keys()), format_ids(&plan.suspended));
         for object in result.details.objects.iter_mut().filter(|object| versions.contains(&object.id)) {
             object.in_place = first.clone().filter(|first| *first != object.id);
             object.suspended |= suspended.contains(&object.id);
         }
-        if !is_changed && suspended.is_empty() && first.is_some() {
-            return Ok(None);
+        if !plan.is_changed && suspended.is_empty() && first.is_some() {
+            return None;
         }
+        let previous =
+            self.before.active.map(|one| Id(one.id)).filter(|id| self.before.versions.contains_key(id));
         let notices = &mut result.notices.keys;
         notices.push(RestoredKeyNotice {
             key: self.series.to_string(),
             label: None,
             active: first,
-            previous: before
-                .active
-                .map(|one| Id(one.id))
-                .filter(|id| before.versions.contains_key(id))
-                .map(|id| id.to_string()),
+            previous: previous.map(|id| id.to_string()),
             suspended,
         });
-        let current: Vec<_> = current.into_iter().map(|id| (id, self.version_number(id))).collect();
-        let previous_number = before.active.map_or(1, |one| one.number);
-        let changed = ChangedKey { notice_index: notices.len() - 1, current, previous_number };
-        Ok(Some(changed).filter(|key| is_changed && !key.current.is_empty()))
+        (plan.is_changed && !plan.current.is_empty()).then(|| ChangedKey {
+            notice_index: notices.len() - 1,
+            current: plan.current.into_iter().map(|id| (id, self.version_number(id))).collect(),
+            previous_number: self.before.active.map_or(1, |one| one.number),
+        })
     }
 }
 
