@@ -123,7 +123,9 @@ impl Server {
         stream.read_exact(&mut command)?;
         let Some(command) = ControlCommand::from_byte(command[0]) else { return Ok(()) };
         let state = self.control(command, process);
-        for token in self.tokens().iter().filter(|token| command != ControlCommand::Show && token.is_open()) {
+        for token in
+            self.tokens().iter().filter(|token| command != ControlCommand::Show && token.is_file_open())
+        {
             // A host with a full disk must still be drained.
             let _ = token.audit_drain_at_socket(command == ControlCommand::Drain).inspect_err(Error::log);
         }

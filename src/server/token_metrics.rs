@@ -55,7 +55,7 @@ impl TokenMetrics {
             let mut retry_at = vec![Instant::now(); tokens.len()];
             loop {
                 for (monitored, retry_at) in tokens.iter().zip(&mut retry_at) {
-                    if monitored.token.is_open()
+                    if monitored.token.is_file_open()
                         && Instant::now() >= *retry_at
                         && poll(monitored).inspect_err(Error::log).is_err()
                     {

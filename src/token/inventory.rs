@@ -179,13 +179,6 @@ impl InventoryFeed {
     }
 }
 
-impl Token {
-    /// Returns whether this process has opened the token file. Opening it can be slow, so periodic work checks this first.
-    pub fn is_open(&self) -> bool {
-        self.store.read().is_some()
-    }
-}
-
 /// Maps the ids of a key's records, and the index entry that its versions share, to the id of its first version. Both have
 /// 16 bytes, and cannot collide. Entries of deleted keys stay until the next scan, as their restrictions records do.
 #[derive(Default)]

@@ -454,6 +454,7 @@ impl Token {
         read().is_ok()
     }
 
+    /// Returns whether this process has opened the token file. Opening it can be slow, so periodic work checks this first.
     pub fn is_file_open(&self) -> bool {
         self.store.read().is_some()
     }
