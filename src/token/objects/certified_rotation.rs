@@ -12,9 +12,7 @@
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::restrictions::{first_version_id, load_for_series};
-use crate::objects::rotation::{
-    Activation, record_succession, retire_object, rewrite_object, shared_users, utc_date,
-};
+use crate::objects::rotation::{Activation, record_succession, retire_object, rewrite_object, shared_users};
 use crate::objects::sharing::SharingChange;
 use crate::objects::versions::certificate_search_template;
 use crate::policy::{Operation, attacks};
@@ -30,6 +28,7 @@ use strongroom_crypto::Hash;
 use strongroom_crypto::der::{OCTET_STRING, element};
 use strongroom_crypto::pkcs8::{self, PublicKey};
 use strongroom_model::approval::acts;
+use strongroom_model::key_state::date_days_from_now;
 use strongroom_model::object::certificate::{CertificateStatus, strip_validity_suffix};
 use strongroom_model::object::{AttributeType, Object, Value, restrictions, version};
 use strongroom_model::token::{Handle, RotatedKey};
@@ -151,7 +150,7 @@ impl Token {
         let old = self.collect_key_pair_objects(access, found.ok_or(Error::ActionProhibited)?)?;
         let new = self.collect_key_pair_objects(access, next)?;
         let (from, to) = (version::number(key.object()), version::number(new.key.key.object()));
-        let retired = version::retire_with_grace_period(key.object(), utc_date(1));
+        let retired = version::retire_with_grace_period(key.object(), date_days_from_now(1));
         attacks::check_attribute_change(self.relaxed_rules(), key.object(), &retired)?;
         let lost_users = self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             self.require_keys_approval(change, login, [&old.key, &new.key], &acts::KEY_ROTATE, |act| {
@@ -167,7 +166,8 @@ impl Token {
             for other in &old.others {
                 match other.key.class() {
                     CKO_PUBLIC_KEY => {
-                        let retired = version::retire_with_grace_period(other.key.object(), utc_date(1));
+                        let retired =
+                            version::retire_with_grace_period(other.key.object(), date_days_from_now(1));
                         rewrite_object(change, login, other, &retired, &[])?;
                     }
                     _ => retire_object(change, login, other, from)?,
@@ -175,7 +175,7 @@ impl Token {
             }
             for one in new.all() {
                 // The new version must not inherit an end date that has already passed.
-                let mut object = version::clear_expired_end_date(one.key.object(), utc_date(0));
+                let mut object = version::clear_expired_end_date(one.key.object(), date_days_from_now(0));
                 if let Some(mut label) = old.inherited_label(&object, new.label()) {
                     if new.has_valid_certificate() && !label.is_empty() {
                         label.extend(
@@ -193,7 +193,7 @@ impl Token {
                 }
                 // Restrictions placed on the old version in the meantime also apply to the new one.
                 restrictions::copy_stricter_restrictions(
-                    &version::clear_expired_end_date(key.object(), utc_date(0)),
+                    &version::clear_expired_end_date(key.object(), date_days_from_now(0)),
                     &mut object,
                 );
                 record_succession(change, &old.key, &object, one.header.id, None)?;

@@ -22,7 +22,7 @@ pub(crate) use terms::{
 };
 
 use super::changes::load_stored_object;
-use super::rotation::{Activation, utc_date};
+use super::rotation::Activation;
 use super::sharing;
 use crate::approvals::{ApproverGroup, Authority, Registry, find_indispensable};
 use crate::audit::{Event, PendingAuditEntry};
@@ -45,6 +45,7 @@ use strongroom_base::format::hex;
 use strongroom_model::Id;
 use strongroom_model::approval::acts::{self, ActKind};
 use strongroom_model::approval::{Act, Approver, ApproverKey, Named};
+use strongroom_model::key_state::date_days_from_now;
 use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
 use strongroom_model::object::closed::{CKA_STRONGROOM_DEALING, Dealing, KeyApprovers, close};
 use strongroom_model::object::restrictions::{copy_stricter_restrictions, is_restriction};
@@ -130,7 +131,7 @@ impl PendingAuditEntry {
 /// Completes the argument `how` of a rotation. The owner alone can move an end date into the past, where the new version
 /// drops it.
 pub(super) fn describe_rotation(how: &str, keys: &[&DecryptedObject]) -> String {
-    let has_expired = keys.iter().any(|key| version::is_expired(key.key.object(), utc_date(0)));
+    let has_expired = keys.iter().any(|key| version::is_expired(key.key.object(), date_days_from_now(0)));
     format!("{how}{}", if has_expired { "; the end date has passed, and is removed" } else { "" })
 }
 

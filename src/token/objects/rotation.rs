@@ -25,12 +25,13 @@ use crate::{Access, Login, Token};
 use cryptoki_sys::*;
 use plan::{NamedVersion, OtherVersion, RotationPlan, plan_rotation};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::ec::Curve;
 use strongroom_crypto::{Hash, random};
 use strongroom_model::Id;
 use strongroom_model::config::AllowedSwitches;
+use strongroom_model::key_state::date_days_from_now;
 use strongroom_model::mechanism::{self, Key, KeyMaterial, Mechanism, Params, import, rsa_weakness};
 use strongroom_model::object::attribute::{
     CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SUSPENDED,
@@ -59,14 +60,6 @@ struct ObjectRotation {
     old: Option<DecryptedObject>,
     id: Id,
     new: Object,
-}
-
-/// Returns the UTC date `days` days from now, as YYYYMMDD.
-pub(super) fn utc_date(days: u64) -> [u8; 8] {
-    let timestamp = format_audit_timestamp(SystemTime::now() + Duration::from_secs(days * 86_400));
-    let mut day = *b"00000000";
-    day.iter_mut().zip(timestamp.bytes().filter(u8::is_ascii_digit)).for_each(|(to, digit)| *to = digit);
-    day
 }
 
 /// Returns the current time as a value for CKA_STRONGROOM_MADE_AT.
@@ -136,7 +129,7 @@ fn generate_next_secret_key(allowed: AllowedSwitches, old: &Object, login: &Arc<
     let mechanism =
         generation_mechanism(allowed, old.key_type().unwrap_or_default(), |row| row.generate.is_some())?;
     let generate = mechanism.generate.ok_or(Error::MechanismInvalid)?;
-    let mut template = version::next_version_template(old, utc_date(0))?;
+    let mut template = version::next_version_template(old, date_days_from_now(0))?;
     // A closed key has no CKA_VALUE to measure, and always has CKA_VALUE_LEN.
     if let Some(length) = old.value_length() {
         template.retain(|(kind, _)| *kind != CKA_VALUE_LEN);
@@ -164,7 +157,7 @@ fn generate_next_key_pair(
     let mechanism = generation_mechanism(allowed, key_type, |row| row.generate_pair.is_some())?;
     let generate = mechanism.generate_pair.ok_or(Error::MechanismInvalid)?;
     let mut template = match public {
-        Some(public) => version::next_version_template(public, utc_date(0))?,
+        Some(public) => version::next_version_template(public, date_days_from_now(0))?,
         None => {
             let key = vec![(CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)), (CKA_KEY_TYPE, Value::Ulong(key_type))];
             [key, version::public_key_template(private)].concat()
@@ -183,7 +176,7 @@ fn generate_next_key_pair(
         template.push((CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())));
     }
     let public_builder = new_builder(template, login)?;
-    let mut private_template = version::next_version_template(private, utc_date(0))?;
+    let mut private_template = version::next_version_template(private, date_days_from_now(0))?;
     // An imported Diffie-Hellman key may have a length that cannot be generated.
     private_template.retain(|(kind, _)| *kind != CKA_VALUE_BITS);
     let private_builder = new_builder(private_template, login)?;

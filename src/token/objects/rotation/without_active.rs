@@ -5,7 +5,7 @@
 
 use super::{
     Activation, ObjectRotation, generate_next_key_pair, generate_next_secret_key, record_succession,
-    retire_object, utc_date,
+    retire_object,
 };
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
@@ -16,6 +16,7 @@ use crate::{Access, Token};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_model::key_state::date_days_from_now;
 use strongroom_model::object::attribute::CKA_STRONGROOM_VERSION;
 use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::object::{Object, Value, version};
@@ -37,7 +38,7 @@ fn build_template_from_retired_key(retired: &Object) -> Object {
             key.set(kind, Value::Bytes(name.to_vec()));
         }
     }
-    if version::is_expired(retired, utc_date(2)) {
+    if version::is_expired(retired, date_days_from_now(2)) {
         key.set(CKA_END_DATE, Value::Date(None));
     }
     key
