@@ -161,7 +161,7 @@ impl<'a> Simulation<'a> {
 
     fn reset_password_as_officer(&mut self, host: usize, name: &'static str, password: &str) -> Result<()> {
         let officer = self.log_in_officer(host);
-        self.tokens[host].reset_password(access_for_login(&officer), name, password.as_bytes())?;
+        self.tokens[host].reset_password(access_for_login(&officer), name, password.as_bytes(), false)?;
         self.passwords.entry(name).or_default().push(password.to_owned());
         Ok(())
     }

@@ -125,7 +125,7 @@ fn user_chosen_password_wins_over_concurrent_reset() {
         // Alice's own password change on host A also replaced her keys. It must win the conflict, no matter how often
         // an officer resets her password on host B.
         for _ in 0..3 {
-            host_b.reset_password(access_for_login(&officer), "alice", b"reset").unwrap();
+            host_b.reset_password(access_for_login(&officer), "alice", b"reset", false).unwrap();
         }
         create_key(host_b, &log_in_user(host_b, "alice", "reset"), "there");
         hosts.replicate_all();
@@ -145,7 +145,7 @@ fn user_chosen_password_wins_over_concurrent_reset() {
             assert_eq!(old.len(), usize::from(policy == ResetPolicy::Keeps), "{policy:?}");
         }
         // A reset made after the partition has healed does replace the password that the user chose.
-        host_c.reset_password(access_for_login(&hosts.log_in_officer(2)), "alice", b"again").unwrap();
+        host_c.reset_password(access_for_login(&hosts.log_in_officer(2)), "alice", b"again", false).unwrap();
         hosts.replicate_all();
         assert_login_rejected(host_a, "alice", "hers");
         let left = if policy == ResetPolicy::Keeps { &["old", "here", "there"][..] } else { &[] };
@@ -215,7 +215,7 @@ fn password_reset_gives_no_access_to_keys_orphaned_by_conflict() {
     let hosts = TestCluster::new(ResetPolicy::Destroys);
     let [winner, other] = set_conflicting_passwords(&hosts, ["first", "second"]);
     let officer = hosts.log_in_officer(0);
-    hosts.tokens[0].reset_password(access_for_login(&officer), "alice", b"given").unwrap();
+    hosts.tokens[0].reset_password(access_for_login(&officer), "alice", b"given", false).unwrap();
     hosts.replicate_all();
     for token in &hosts.tokens {
         for password in [other, winner] {
@@ -260,7 +260,12 @@ fn password_reset_works_after_writes_concurrent_with_reset_key_rotation() {
             for (name, label) in [("alice", "hers"), ("bob", "his")] {
                 let password = format!("reset-{host}");
                 token
-                    .reset_password(access_for_login(&hosts.log_in_officer(host)), name, password.as_bytes())
+                    .reset_password(
+                        access_for_login(&hosts.log_in_officer(host)),
+                        name,
+                        password.as_bytes(),
+                        false,
+                    )
                     .unwrap();
                 assert_decryptable(token, &log_in_user(token, name, &password), &[label]);
             }

@@ -31,9 +31,9 @@ impl Execute<SetPassword> for Host<'_> {
         check_destruction(self, &name, destroy_objects)?;
         let had_second_factor = self.token.user(&name)?.is_some_and(|user| user.second_factor.is_some());
         let ended =
-            self.token.reset_password_with_logout(self.access(), &name, &password, end_logins).map_err(
-                |error| self.map_change_error(error, &format!("The password of {name} was not changed")),
-            )?;
+            self.token.reset_password(self.access(), &name, &password, end_logins).map_err(|error| {
+                self.map_change_error(error, &format!("The password of {name} was not changed"))
+            })?;
         let mut sentence = format!("{name} has a new password and is not locked.");
         if had_second_factor {
             sentence += " The second factor was removed.";

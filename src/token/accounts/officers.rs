@@ -324,14 +324,10 @@ impl Token {
     /// Resets a user's password, which also unlocks the user. The reset policy decides what happens to the user's
     /// private objects. With `quorum`, only the officer who requested the reset can complete it (`ActionProhibited`
     /// until enough others have approved).
-    pub fn reset_password(&self, access: Access<'_>, name: &str, password: &[u8]) -> Result<()> {
-        self.reset_password_with_logout(access, name, password, false).map(drop)
-    }
-
-    /// Like `reset_password`; with `end_logins` the user is also logged out everywhere. Returns whether the user's
-    /// logins ended. They always end for an officer or auditor, for a user locked by an officer, and under policy
-    /// `destroys`.
-    pub fn reset_password_with_logout(
+    ///
+    /// With `end_logins` the user is also logged out everywhere. Returns whether the user's logins ended. They always end for
+    /// an officer or auditor, for a user locked by an officer, and under the policy `destroys`.
+    pub fn reset_password(
         &self,
         access: Access<'_>,
         name: &str,

@@ -120,7 +120,7 @@ fn failed_and_successful_logins_are_audited() {
     // part of it may appear in the audit log.
     assert!(token.log_in(Role::User, None, b"hunter:2").is_err());
     let officer = fixture.log_in_as_officer(&token);
-    token.reset_password(read_write_access(&officer), "bob", b"new-password").unwrap();
+    token.reset_password(read_write_access(&officer), "bob", b"new-password", false).unwrap();
     let bob = token.log_in(Role::User, Some("bob"), b"new-password").unwrap();
     token.set_pin(read_write_access(&bob), b"new-password", b"his-own-one").unwrap();
     let wrong = ["login-failed bob"; 5];

@@ -61,7 +61,7 @@ fn an_auditor_has_the_same_life_cycle_under_every_reset_policy() {
         log_in(AUDITOR, b"her-own").unwrap();
 
         assert_eq!(token.request_reset(access, AUDITOR), Err(Error::ActionProhibited));
-        assert_eq!(token.reset_password_with_logout(access, AUDITOR, b"given", false), Ok(true));
+        assert_eq!(token.reset_password(access, AUDITOR, b"given", false), Ok(true));
         assert_eq!(log_in(AUDITOR, b"her-own").err(), Some(Error::PinIncorrect));
         assert_eq!(token.rename_user(access, AUDITOR, "alice"), Err(Error::ArgumentsBad));
         assert_eq!(token.create_user(access, AUDITOR, Role::User, b"1234"), Err(Error::ArgumentsBad));
@@ -117,7 +117,7 @@ fn a_lock_reset_or_deletion_ends_an_auditors_logins() {
     let access = read_write_access(&officer);
     let changes: [&dyn Fn() -> Result<()>; 3] = [
         &|| here.lock_user(access, AUDITOR).and_then(|()| here.unlock_user(access, AUDITOR)),
-        &|| here.reset_password(access, AUDITOR, b"pw-audrey"),
+        &|| here.reset_password(access, AUDITOR, b"pw-audrey", false).map(drop),
         &|| here.delete_user(access, AUDITOR, false).map(drop),
     ];
     for change in changes {
@@ -169,7 +169,7 @@ fn an_auditor_reaches_a_clone_as_a_user_and_never_as_an_object() {
 
     let officers = [&original, &clone].map(|token| login(token, Role::Officer, "so"));
     let [here, there] = officers.each_ref().map(read_write_access);
-    original.reset_password(here, AUDITOR, b"newer").unwrap();
+    original.reset_password(here, AUDITOR, b"newer", false).unwrap();
     assert_eq!(original.replicate_records(here, &[id], &clone, there), Err(Error::ArgumentsBad));
     assert_eq!(original.replicate_user(here, AUDITOR, &clone, there), Ok(ImportOutcome::Imported));
     clone.log_in(Role::Auditor, Some(AUDITOR), b"newer").unwrap();

@@ -61,7 +61,7 @@ fn password_change_ends_logins_on_request() {
         );
         // An officer can still reset alice's password. Her objects survive, except under the `destroys` reset policy.
         let so = log_in_officer_with_reset_approval(&here, policy);
-        here.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
+        here.reset_password(read_write_access(&so), "alice", b"pw-alice", false).unwrap();
         let left = if policy == ResetPolicy::Destroys { 0 } else { 2 };
         assert_eq!(usable_key_count(&here, &log_in_alice(&here)), left, "{policy:?}");
     }
@@ -74,18 +74,12 @@ fn password_reset_ends_logins_on_request() {
         let (here, there) = (fixture.open_token(), fixture.open_token());
         let (hers, destroys) = (log_in_alice(&there), policy == ResetPolicy::Destroys);
         let so = log_in_officer_with_reset_approval(&here, policy);
-        assert_eq!(
-            here.reset_password_with_logout(read_write_access(&so), "alice", b"pw-alice", false),
-            Ok(destroys)
-        );
+        assert_eq!(here.reset_password(read_write_access(&so), "alice", b"pw-alice", false), Ok(destroys));
         refresh_token_cache(&there);
         assert_eq!(hers.has_ended(), destroys, "{policy:?}");
 
         let (hers, so) = (log_in_alice(&there), log_in_officer_with_reset_approval(&here, policy));
-        assert_eq!(
-            here.reset_password_with_logout(read_write_access(&so), "alice", b"pw-alice", true),
-            Ok(true)
-        );
+        assert_eq!(here.reset_password(read_write_access(&so), "alice", b"pw-alice", true), Ok(true));
         refresh_token_cache(&there);
         assert!(hers.has_ended(), "{policy:?}");
         let left = if destroys { 0 } else { 2 };
@@ -96,7 +90,7 @@ fn password_reset_ends_logins_on_request() {
         );
         // A later password reset still works, and alice can then replace the temporary password as usual.
         let so = log_in_officer_with_reset_approval(&here, policy);
-        here.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
+        here.reset_password(read_write_access(&so), "alice", b"pw-alice", false).unwrap();
         let own =
             here.set_pin(read_write_access(&log_in_alice(&here)), b"pw-alice", b"pw-alice").unwrap().unwrap();
         assert_eq!(usable_key_count(&here, &own), left, "{policy:?}");
@@ -117,7 +111,7 @@ fn officer_keeps_reset_shares_after_ending_own_logins() {
     refresh_token_cache(&there);
     assert!(elsewhere.has_ended());
     let so = log_in_officer_with_reset_approval(&here, QUORUM);
-    here.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
+    here.reset_password(read_write_access(&so), "alice", b"pw-alice", false).unwrap();
     assert_eq!(usable_key_count(&here, &log_in_alice(&here)), 2);
 }
 

@@ -32,7 +32,7 @@ fn appliance_user_cannot_read_use_or_manage_anything() {
     assert_eq!(token.modify(au, open, label_template("renamed")).err(), forbidden);
     assert!(token.share(au, hers, &["bob"]).is_err());
     assert_eq!(token.create_user(au, "eve", Role::User, b"pw-eve").err(), forbidden);
-    assert_eq!(token.reset_password(au, "alice", b"new-password").err(), forbidden);
+    assert_eq!(token.reset_password(au, "alice", b"new-password", false).err(), forbidden);
     assert_eq!(token.delete_user(au, "alice", true).err(), forbidden);
     assert_eq!(token.unlock_user(au, "alice").err(), forbidden);
     assert_eq!(token.init_pin(au, b"new-password").err(), forbidden);
@@ -57,7 +57,7 @@ fn appliance_user_cannot_read_use_or_manage_anything() {
         assert_eq!(token.create_user(read_write_access(&so), NAME, role, b"password").err(), none);
     }
     assert_eq!(token.delete_user(read_write_access(&so), NAME, true).err(), none);
-    assert_eq!(token.reset_password(read_write_access(&so), NAME, b"password").err(), none);
+    assert_eq!(token.reset_password(read_write_access(&so), NAME, b"password", false).err(), none);
     assert_eq!(token.unlock_user(read_write_access(&so), NAME).err(), none);
     let config = SlotConfig { default_user: NAME.into(), ..fixture.config.clone() };
     assert_eq!(Token::new(config).init_pin(read_write_access(&so), b"password").err(), none);

@@ -127,7 +127,7 @@ fn leaked_chosen_password_still_exposes_keys_after_plain_change() {
     assert_eq!(thief.decryptable_objects(), (3, 3));
     // The attacker loses access once an officer resets alice's password and she then chooses a new one.
     let so = log_in_named_officer(&token, "so");
-    token.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
+    token.reset_password(read_write_access(&so), "alice", b"pw-alice", false).unwrap();
     let alice = replace_temporary_password(&token, &log_in_crypto_user(&token, "alice"), b"pw-alice");
     insert_object(&token, read_write_access(&alice), make_aes_key("after", true)).unwrap();
     thief.reload();
@@ -147,7 +147,7 @@ fn key_escrow_still_works_after_key_renewal() {
     // An officer's password reset preserves alice's objects, because her keys are escrowed. The next password that she
     // chooses regenerates her keys.
     let so = log_in_named_officer(&token, "so");
-    token.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
+    token.reset_password(read_write_access(&so), "alice", b"pw-alice", false).unwrap();
     assert!(has_temporary_password(&token, "alice"));
     let alice = log_in_crypto_user(&token, "alice");
     assert_eq!(token.find(read_write_access(&alice), &label_template("hers")).unwrap().len(), 1);
@@ -162,7 +162,7 @@ fn key_escrow_still_works_after_key_renewal() {
     let mut thief = OfflineAttacker::new(&store, &[&so, &former]);
     thief.save_secrets();
     assert_eq!(thief.decryptable_objects(), (0, 2));
-    token.reset_password(read_write_access(&late), "alice", b"pw-alice").unwrap();
+    token.reset_password(read_write_access(&late), "alice", b"pw-alice", false).unwrap();
     assert_eq!(
         token
             .find(read_write_access(&log_in_crypto_user(&token, "alice")), &label_template("shared"))
@@ -180,7 +180,7 @@ fn quorum_reset_still_works_after_key_renewal() {
     let (so, other) = (log_in_named_officer(&token, "so"), log_in_named_officer(&token, "other"));
     token.request_reset(read_write_access(&so), "alice").unwrap();
     token.approve_reset(read_write_access(&other), "alice", None).unwrap();
-    token.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
+    token.reset_password(read_write_access(&so), "alice", b"pw-alice", false).unwrap();
     let alice = log_in_crypto_user(&token, "alice");
     assert_eq!(token.find(read_write_access(&alice), &label_template("hers")).unwrap().len(), 1);
     // The officer who completed the reset copied alice's keys. Her next password change replaces them.

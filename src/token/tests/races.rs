@@ -28,7 +28,9 @@ fn reset_or_deletion_wins_over_concurrent_password_change() {
                 assert_eq!(new, b"her-own");
                 match deleted {
                     true => drop(there.delete_user(read_write_access(&so), name, true)),
-                    false => there.reset_password(read_write_access(&so), name, b"the officer's").unwrap(),
+                    false => {
+                        there.reset_password(read_write_access(&so), name, b"the officer's", false).unwrap();
+                    }
                 }
                 assert_eq!(
                     here.change_own_password(&login, Credential::parse(new), false).err(),
@@ -43,7 +45,7 @@ fn reset_or_deletion_wins_over_concurrent_password_change() {
         // In the reverse order, the user changes the password first, and the officer's later reset wins.
         let user = here.log_in(Role::User, Some("user"), b"pw-user").unwrap();
         here.set_pin(read_write_access(&user), b"pw-user", b"her-own").unwrap();
-        there.reset_password(read_write_access(&so), "user", b"the officer's").unwrap();
+        there.reset_password(read_write_access(&so), "user", b"the officer's", false).unwrap();
         assert!(here.log_in(Role::User, Some("user"), b"the officer's").is_ok());
         assert!(here.verify(&mut |_, _| {}).unwrap().faults.is_empty());
     }
@@ -61,7 +63,9 @@ fn user_deleted_during_login_is_rejected() {
         let keys = here.verify_password(&store, &user, &password, None).unwrap();
         match name {
             // Under this reset policy, resetting bob's password replaces his keys and destroys his objects.
-            "bob" => there.reset_password(read_write_access(&so), name, b"the officer's").unwrap(),
+            "bob" => {
+                drop(there.reset_password(read_write_access(&so), name, b"the officer's", false).unwrap())
+            }
             _ => drop(there.delete_user(read_write_access(&so), name, true).unwrap()),
         }
         let login = Arc::new(Login::new(store.token_id(), user, keys));

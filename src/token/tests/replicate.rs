@@ -243,7 +243,7 @@ fn key_copy_requires_owner_and_grantees_at_the_clone() {
     }
     // After a password reset, copying the user again transfers the new password, and her objects on the destination
     // stay readable.
-    clones.original.reset_password(read_write_access(&source_officer), "carol", b"pw-later").unwrap();
+    clones.original.reset_password(read_write_access(&source_officer), "carol", b"pw-later", false).unwrap();
     assert_eq!(clones.copy_user("carol"), Ok(ImportOutcome::Imported));
     assert!(clones.clone_token.log_in(Role::User, Some("carol"), b"pw-carol").is_err());
     let hers = clones.clone_token.log_in(Role::User, Some("carol"), b"pw-later").unwrap();
@@ -380,7 +380,7 @@ fn copied_user_is_escrowed_under_destination_escrow_key() {
     assert_eq!(clones.copy_key("carol", "hers"), Ok(ImportOutcome::Imported));
     clones
         .clone_token
-        .reset_password(read_write_access(&log_in_officer(&clones.clone_token)), "carol", b"pw-there")
+        .reset_password(read_write_access(&log_in_officer(&clones.clone_token)), "carol", b"pw-there", false)
         .unwrap();
     let carol = clones.clone_token.log_in(Role::User, Some("carol"), b"pw-there").unwrap();
     assert_eq!(read_key_value(&clones.clone_token, &carol, "hers"), Some(vec![7; 32]));
@@ -407,7 +407,7 @@ fn copied_user_is_escrowed_under_destination_escrow_key() {
         .unwrap();
     assert_eq!(clones.copy_user("second"), Ok(ImportOutcome::Imported));
     let second = clones.clone_token.log_in(Role::Officer, Some("second"), b"pw-second").unwrap();
-    clones.clone_token.reset_password(read_write_access(&second), "carol", b"pw-third").unwrap();
+    clones.clone_token.reset_password(read_write_access(&second), "carol", b"pw-third", false).unwrap();
     assert_eq!(clones.clone_token.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
 }
 

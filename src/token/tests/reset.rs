@@ -210,7 +210,7 @@ fn quorum_reset_preserves_objects() {
     assert_eq!(first_process.reset_policy().unwrap(), QUORUM);
     let prohibited = Some(Error::ActionProhibited);
     let reset = |token: &Token, officer| {
-        token.reset_password(read_write_access(officer), "alice", b"new-password").err()
+        token.reset_password(read_write_access(officer), "alice", b"new-password", false).err()
     };
     assert_eq!(reset(&first_process, &so), prohibited, "no reset was requested");
     assert_eq!(
@@ -261,7 +261,7 @@ fn cancelled_replaced_or_expired_reset_request_is_rejected() {
     let token = fixture.open_token();
     let (so, other) = (login(&token, Role::Officer, "so"), login(&token, Role::Officer, "other"));
     let prohibited = Some(Error::ActionProhibited);
-    let finish = || token.reset_password(read_write_access(&so), "alice", b"new-password").err();
+    let finish = || token.reset_password(read_write_access(&so), "alice", b"new-password", false).err();
     token.request_reset(read_write_access(&so), "alice").unwrap();
     token.approve_reset(read_write_access(&other), "alice", None).unwrap();
     token.cancel_reset(read_write_access(&other), "alice").unwrap();
@@ -314,10 +314,10 @@ fn new_officer_gets_a_share_at_the_users_next_password_change() {
     token.set_pin(read_write_access(&alice), b"pw-alice", b"her-own-new").unwrap();
     token.request_reset(read_write_access(&so), "alice").unwrap();
     token.approve_reset(read_write_access(&late), "alice", None).unwrap();
-    token.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
+    token.reset_password(read_write_access(&so), "alice", b"pw-alice", false).unwrap();
     // Resetting an officer's password makes that officer's Shamir shares undecryptable, so they no longer help to
     // recover users' keys.
-    token.reset_password(read_write_access(&so), "other", b"pw-other").unwrap();
+    token.reset_password(read_write_access(&so), "other", b"pw-other", false).unwrap();
     assert_eq!(decryptable_with_passwords_of(&fixture, &[OTHER, BOB]), (0, 2));
     assert_eq!(decryptable_with_passwords_of(&fixture, &[OTHER, SO]), (0, 2));
     // A token with fewer officers than the reset quorum requires cannot create users.
@@ -347,7 +347,7 @@ fn reset_without_escrow_destroys_the_users_objects() {
     }
     first_process.unlock_user(read_write_access(&so), "alice").unwrap();
     assert!(second_process.log_in(Role::User, Some("alice"), b"pw-alice").is_ok());
-    first_process.reset_password(read_write_access(&so), "alice", b"new-password").unwrap();
+    first_process.reset_password(read_write_access(&so), "alice", b"new-password", false).unwrap();
     assert_eq!(
         second_process.object(read_write_access(&alice), alice_key).err(),
         Some(Error::ObjectHandleInvalid)

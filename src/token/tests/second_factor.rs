@@ -108,12 +108,12 @@ fn reset_by_a_quorum_removes_the_factor_and_keeps_the_objects() {
         shareholders::log_in_named_officer(&token, "carol"),
     );
     assert_eq!(
-        token.reset_password(read_write_access(&so), "alice", b"temporary"),
+        token.reset_password(read_write_access(&so), "alice", b"temporary", false),
         Err(Error::ActionProhibited)
     );
     token.request_reset(read_write_access(&so), "alice").unwrap();
     token.approve_reset(read_write_access(&carol), "alice", None).unwrap();
-    token.reset_password(read_write_access(&so), "alice", b"temporary").unwrap();
+    token.reset_password(read_write_access(&so), "alice", b"temporary", false).unwrap();
     let (store, login) =
         (token.store().unwrap(), token.log_in(Role::User, Some("alice"), b"temporary").unwrap());
     let [object] = store.objects_granted_to(login.user).unwrap()[..] else { panic!("one object") };
@@ -128,7 +128,7 @@ fn new_password_must_not_end_like_a_second_factor() {
     let access = read_write_access(&officer);
     let password = with_factor(&FACTOR);
     assert_eq!(token.set_pin(ANONYMOUS_ACCESS, b"alice:pw-alice", &password).err(), Some(Error::PinInvalid));
-    assert_eq!(token.reset_password(access, "alice", &password), Err(Error::PinInvalid));
+    assert_eq!(token.reset_password(access, "alice", &password, false), Err(Error::PinInvalid));
     assert_eq!(token.create_user(access, "eve", Role::User, &password).err(), Some(Error::PinInvalid));
     token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
 }

@@ -79,11 +79,11 @@ fn single_officer_cannot_form_a_quorum() {
     assert_eq!(decryptable_with_passwords_of(&fixture, &his), (0, 2));
     // `so` resets the password of a quorum officer, which removes that officer's Shamir shares. The last two quorum
     // officers can be neither reset nor deleted.
-    token.reset_password(read_write_access(&so), "third", b"pw-third").unwrap();
+    token.reset_password(read_write_access(&so), "third", b"pw-third", false).unwrap();
     replace_temporary_officer_password(&token, "third");
     assert_eq!(shareholder_status(&token, "third"), Some(ShareholderStatus::AwaitingApproval));
     assert_eq!(
-        token.reset_password(read_write_access(&so), "other", b"pw-other").err(),
+        token.reset_password(read_write_access(&so), "other", b"pw-other", false).err(),
         ACTION_PROHIBITED_ERROR
     );
     assert_eq!(token.delete_user(read_write_access(&so), "other", true).err(), ACTION_PROHIBITED_ERROR);
@@ -98,7 +98,7 @@ fn single_officer_cannot_form_a_quorum() {
         "no share"
     );
     assert_eq!(
-        token.reset_password(read_write_access(&so), "alice", b"pw-alice").err(),
+        token.reset_password(read_write_access(&so), "alice", b"pw-alice", false).err(),
         ACTION_PROHIBITED_ERROR
     );
     assert_eq!(
@@ -154,18 +154,18 @@ fn deleting_or_resetting_an_officer_cancels_their_approvals() {
         if leaving == "third" {
             token.delete_user(read_write_access(&so), leaving, false).unwrap();
         } else {
-            token.reset_password(read_write_access(&so), leaving, b"pw-fourth").unwrap();
+            token.reset_password(read_write_access(&so), leaving, b"pw-fourth", false).unwrap();
         }
         assert_eq!(approve("other", "eve").err(), ACTION_PROHIBITED_ERROR, "who asked is gone");
         assert_eq!(
-            token.reset_password(read_write_access(&so), "alice", b"pw-new").err(),
+            token.reset_password(read_write_access(&so), "alice", b"pw-new", false).err(),
             ACTION_PROHIBITED_ERROR
         );
         assert_eq!(token.pending_resets(read_write_access(&so)).unwrap()[0].approved, ["so"]);
     }
     // Resetting an officer's password also cancels a pending request to add that officer to the quorum.
     token.request_reset(read_write_access(&so), "eve").unwrap();
-    token.reset_password(read_write_access(&so), "eve", b"pw-eve").unwrap();
+    token.reset_password(read_write_access(&so), "eve", b"pw-eve", false).unwrap();
     replace_temporary_officer_password(&token, "eve");
     assert_eq!(approve("other", "eve").err(), ACTION_PROHIBITED_ERROR);
     assert_eq!(shareholder_status(&token, "eve"), Some(ShareholderStatus::AwaitingApproval));
@@ -219,7 +219,7 @@ fn deleting_an_officer_rotates_the_reset_key() {
     token.create_user(read_write_access(&other), "new", Role::Officer, b"pw-new").unwrap();
     let new = log_in_named_officer(&token, "new");
     for name in ["alice", "late", "so"] {
-        token.reset_password(read_write_access(&new), name, b"another-one").unwrap();
+        token.reset_password(read_write_access(&new), name, b"another-one", false).unwrap();
     }
     let alice = token.log_in(Role::User, Some("alice"), b"another-one").unwrap();
     assert_eq!(token.find(read_write_access(&alice), &label_template("hers")).unwrap().len(), 1);
@@ -249,7 +249,7 @@ fn deleted_officer_cannot_decrypt_later_objects() {
         token
             .set_pin(read_write_access(&login(&token, Role::User, name)), password.as_bytes(), b"her-own")
             .unwrap();
-        token.reset_password(read_write_access(&so), name, password.as_bytes()).unwrap();
+        token.reset_password(read_write_access(&so), name, password.as_bytes(), false).unwrap();
     }
     let alice = login(&token, Role::User, "alice");
     let shared = token.find(read_write_access(&alice), &label_template("shared")).unwrap()[0];

@@ -157,7 +157,7 @@ fn compromised_member_cannot_obtain_user_keys() {
     assert!(!attacker.can_decrypt_anything(&token));
     // To recover, an officer resets alice's password and she chooses a new one, which generates keys that only she has.
     // Entering her original password then unlocks her earlier keys.
-    there.reset_password(read_write_access(&officer), "alice", b"pw-reset").unwrap();
+    there.reset_password(read_write_access(&officer), "alice", b"pw-reset", false).unwrap();
     let alice = there.log_in(Role::User, Some("alice"), b"pw-reset").unwrap();
     assert_eq!(
         there.link_keys_by_former_password(read_write_access(&alice), b"pw-alice").err(),

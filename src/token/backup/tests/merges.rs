@@ -99,7 +99,7 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
     let file = fixture.back_up(&token);
     destroy("doomed");
     let admin = log_in_officer(&token);
-    token.reset_password(read_write_access(&admin), "alice", b"changed-later").unwrap();
+    token.reset_password(read_write_access(&admin), "alice", b"changed-later", false).unwrap();
     token.delete_user(read_write_access(&admin), "bob", true).unwrap();
     let rows = |token: &Token| {
         let all = token.store().unwrap().all_ids().unwrap().into_iter().map(|id| load_record_row(token, id));
@@ -329,7 +329,7 @@ fn restored_user_replicates_to_every_host() {
     }
     // An officer can reset the restored user's password, and that later change replicates instead of losing to the
     // restored record.
-    member.reset_password(read_write_access(&log_in_officer(&member)), "bob", b"pw-later").unwrap();
+    member.reset_password(read_write_access(&log_in_officer(&member)), "bob", b"pw-later", false).unwrap();
     let bob = member.log_in(Role::User, Some("bob"), b"pw-later").unwrap();
     assert_eq!(read_key_value(&member, &bob, "his"), TEST_KEY_VALUE);
     replicate_outbox(&member, &token);

@@ -27,7 +27,7 @@ fn quorum_can_reset_password_of_user_restored_with_force() {
     let (admin, carol) = (log_in_officer(&token), log_in_second_officer(&token));
     token.request_reset(read_write_access(&admin), "alice").unwrap();
     token.approve_reset(read_write_access(&carol), "alice", None).unwrap();
-    token.reset_password(read_write_access(&admin), "alice", b"forgot-the-old").unwrap();
+    token.reset_password(read_write_access(&admin), "alice", b"forgot-the-old", false).unwrap();
     let alice = token.log_in(Role::User, Some("alice"), b"forgot-the-old").unwrap();
     assert_eq!(count_by_label(&token, &alice, "hers"), 1);
     assert_intact(&token);
@@ -45,7 +45,7 @@ fn pending_reset_request_is_not_restored() {
     let refuses = |token: &Token| {
         let admin = log_in_officer(token);
         assert_eq!(token.pending_resets(read_write_access(&admin)).unwrap().len(), 0);
-        let refused = token.reset_password(read_write_access(&admin), "alice", b"by one alone").err();
+        let refused = token.reset_password(read_write_access(&admin), "alice", b"by one alone", false).err();
         assert_eq!(refused, Some(Error::ActionProhibited));
         assert_intact(token);
     };
@@ -76,7 +76,7 @@ fn restore_by_officer_with_old_reset_key_allows_resets() {
     token.delete_user(read_write_access(&carol), "alice", true).unwrap();
     let restored = restore_alice(&fixture, &token, &carol, &file).unwrap();
     assert!(!restored.details.without_reset);
-    token.reset_password(read_write_access(&carol), "alice", b"forgot-the-old").unwrap();
+    token.reset_password(read_write_access(&carol), "alice", b"forgot-the-old", false).unwrap();
     token.log_in(Role::User, Some("alice"), b"forgot-the-old").unwrap();
 }
 
@@ -117,10 +117,10 @@ fn user_with_unknown_reset_key_cannot_be_reset_until_password_change() {
     let alice = log_in_user(&token, "alice");
     let record = token.store().unwrap().user(alice.user).unwrap().unwrap();
     assert_eq!(record.escrowed_keys, b"", "who left may have kept what opens them");
-    let refused = token.reset_password(read_write_access(&carol), "alice", b"forgot-the-old").err();
+    let refused = token.reset_password(read_write_access(&carol), "alice", b"forgot-the-old", false).err();
     assert_eq!(refused, Some(Error::ActionProhibited));
     token.set_pin(read_write_access(&alice), b"pw-alice", b"her-next-one").unwrap();
-    token.reset_password(read_write_access(&carol), "alice", b"forgot-the-old").unwrap();
+    token.reset_password(read_write_access(&carol), "alice", b"forgot-the-old", false).unwrap();
     token.log_in(Role::User, Some("alice"), b"forgot-the-old").unwrap();
     assert_intact(&token);
 }

@@ -100,7 +100,7 @@ fn restore_reverts_passwords_in_all_processes() {
     let (token, other) = (fixture.token_fixture.open_token(), fixture.token_fixture.open_token());
     let file = fixture.back_up(&token);
     let admin = log_in_officer(&token);
-    token.reset_password(read_write_access(&admin), "alice", b"changed-later").unwrap();
+    token.reset_password(read_write_access(&admin), "alice", b"changed-later", false).unwrap();
     other.log_in(Role::User, Some("alice"), b"changed-later").unwrap();
     fixture.restore(&token, &file, RestoreScope::Whole, true).unwrap();
     for token in [&token, &other] {
@@ -289,7 +289,7 @@ fn single_user_restore_uses_new_reset_key_and_rejects_officers() {
     assert_eq!(refused, Some(Error::ActionProhibited));
     fixture.restore(&token, &file, RestoreScope::User("alice"), false).unwrap();
     log_in_user(&token, "alice");
-    token.reset_password(read_write_access(&admin), "alice", b"forgot-the-old").unwrap();
+    token.reset_password(read_write_access(&admin), "alice", b"forgot-the-old", false).unwrap();
     let alice = token.log_in(Role::User, Some("alice"), b"forgot-the-old").unwrap();
     assert_eq!(count_by_label(&token, &alice, "hers"), 1, "the reset keeps the objects");
     assert_intact(&token);
@@ -349,7 +349,7 @@ fn force_replaces_existing_user() {
     insert_object(&token, read_write_access(&alice), make_aes_key("then", true)).unwrap();
     let file = fixture.back_up(&token);
     let admin = log_in_officer(&token);
-    token.reset_password(read_write_access(&admin), "alice", b"changed-later").unwrap();
+    token.reset_password(read_write_access(&admin), "alice", b"changed-later", false).unwrap();
     let alice = token.log_in(Role::User, Some("alice"), b"changed-later").unwrap();
     insert_object(&token, read_write_access(&alice), make_aes_key("since", true)).unwrap();
     fixture.restore(&token, &file, RestoreScope::User("alice"), true).unwrap();
