@@ -47,14 +47,17 @@ pub fn advise_on_damaged_token(token: &strongroom_token::Token) -> Hint {
         }
 }
 
+/// The name, or the start of the name, of the directory into which a damaged token is moved.
+pub const SET_ASIDE_DIRECTORY: &str = "previous-token";
+
 /// Returns a shell command that moves a token's files into a new directory beside them.
 pub fn format_move_aside(token: &Path) -> String {
-    let mut aside = token.with_file_name("previous-token");
+    let mut aside = token.with_file_name(SET_ASIDE_DIRECTORY);
     for number in 2.. {
         if !aside.exists() {
             break;
         }
-        aside.set_file_name(format!("previous-token-{number}"));
+        aside.set_file_name(format!("{SET_ASIDE_DIRECTORY}-{number}"));
     }
     // The next token shares the seal key, and may replace or delete it.
     let seal = Some(token.with_extension("seal")).filter(|seal| seal.exists());

@@ -11,6 +11,7 @@ use crate::output::{Failure, failure};
 use crate::progress::Progress;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use strongroom_admin::wording::SET_ASIDE_DIRECTORY;
 use strongroom_base::format::format_names;
 use strongroom_base::notices::queue_notice;
 use strongroom_crypto::Secret;
@@ -118,7 +119,7 @@ pub(crate) fn configure_token(name: &Path) -> Result<Config, Failure> {
     }
     // The advice for a damaged token moves it into such a subdirectory.
     let is_set_aside = |token: &PathBuf| {
-        token.file_name().is_some_and(|name| name.to_string_lossy().starts_with("previous-token"))
+        token.file_name().is_some_and(|name| name.to_string_lossy().starts_with(SET_ASIDE_DIRECTORY))
     };
     if is_same_directory(&path, &config.token_directory)
         || directory::scan(&path).is_ok_and(|found| !found.ours.iter().all(is_set_aside))
