@@ -59,7 +59,7 @@ impl ApproverKeyFile {
         let mut attempts =
             passphrase_spellings(passphrase).into_iter().map(|spelling| self.decrypt_exactly(&spelling));
         attempts
-            .find(|attempt| Code::of_result(&attempt) != Some(Code::PinIncorrect))
+            .find(|attempt| Code::of_result(attempt) != Some(Code::PinIncorrect))
             .unwrap_or(Err(Error::PinIncorrect))
     }
 

@@ -64,7 +64,7 @@ fn user_deleted_during_login_is_rejected() {
         match name {
             // Under this reset policy, resetting bob's password replaces his keys and destroys his objects.
             "bob" => {
-                drop(there.reset_password(read_write_access(&so), name, b"the officer's", false).unwrap())
+                there.reset_password(read_write_access(&so), name, b"the officer's", false).unwrap();
             }
             _ => drop(there.delete_user(read_write_access(&so), name, true).unwrap()),
         }

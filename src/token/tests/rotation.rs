@@ -265,7 +265,7 @@ fn concurrent_rotations_leave_one_active_version() {
         });
         assert!(results.iter().any(Result::is_ok), "round {round}: {results:?}");
         for result in &results {
-            assert!(matches!(Code::of_result(&result), None | Some(Code::ActionProhibited)), "{result:?}");
+            assert!(matches!(Code::of_result(result), None | Some(Code::ActionProhibited)), "{result:?}");
         }
         assert_eq!(
             token.find(read_write_access(&alice), &label_template("pair")).unwrap().len(),
