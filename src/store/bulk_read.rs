@@ -7,13 +7,13 @@
 //! Outlines are the exception. They hold an object's header and index entries, and are not verified against the state
 //! digest. They suit statistics, and must not decide about access.
 
-use super::connection::sql_error;
+use super::connection::{query_ids, sql_error};
 use super::export::{read_search_terms, read_wrapped_keys};
 use super::search::select_record_with_row_id;
 use super::verified_digest::VerifiedDigest;
 use super::{
-    HEADER_COLUMNS, Id, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, RowId, Store, change,
-    digest, read_header_from_row,
+    HEADER_COLUMNS, Id, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, RowId, Store, digest,
+    read_header_from_row,
 };
 use rusqlite::{Connection, params};
 use strongroom_base::error::{Error, Result};
@@ -102,7 +102,7 @@ impl Store {
     pub fn object_ids_after(&self, after: Id, limit: usize) -> Result<Vec<Id>> {
         let query = "SELECT id FROM records WHERE kind = ? AND id > ? ORDER BY id LIMIT ?";
         self.read(|connection| {
-            change::query_ids(connection, query, params![RecordKind::Object as u8, after.0, limit as i64])
+            query_ids(connection, query, params![RecordKind::Object as u8, after.0, limit as i64])
         })
     }
 

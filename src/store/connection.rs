@@ -7,7 +7,7 @@
 use super::checkpoints::READER_TIMEOUT;
 use super::lineage::LineageUpdate;
 use super::vfs::WalConflict;
-use super::{busy, vfs};
+use super::{Id, busy, vfs};
 use rusqlite::config::DbConfig;
 use rusqlite::ffi::SQLITE_IOERR_SHMSIZE;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, Transaction, TransactionBehavior};
@@ -216,6 +216,21 @@ pub(crate) fn read_meta(connection: &Connection, name: &str) -> Result<Option<Ve
     let mut statement =
         connection.prepare_cached("SELECT value FROM meta WHERE name = ?").map_err(sql_error)?;
     statement.query_row([name], |row| row.get(0)).optional().map_err(sql_error)
+}
+
+/// Runs a query and returns the ids in its first column.
+pub(crate) fn query_ids(
+    connection: &Connection,
+    query: &str,
+    values: impl rusqlite::Params,
+) -> Result<Vec<Id>> {
+    let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
+    let mut rows = statement.query(values).map_err(sql_error)?;
+    let mut found = Vec::new();
+    while let Some(row) = rows.next().map_err(sql_error)? {
+        found.push(row.get(0).map(Id).map_err(sql_error)?);
+    }
+    Ok(found)
 }
 
 /// Checkpoints the WAL as far as disk space allows. The next commit then writes from the start of the WAL and needs no

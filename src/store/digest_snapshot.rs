@@ -1,10 +1,10 @@
 //! A snapshot of the state digest in which some records can be replaced. Cluster members use it to compute the digest
 //! that the file would have without its most recent changes. The file itself is never changed.
 
-use super::connection::sql_error;
+use super::connection::{query_ids, sql_error};
 use super::digest::{self, DigestSum, StateRow};
 use super::replica::{build_select_by_id_query, load_header_by_id};
-use super::{RecordHeader, RecordRow, Store, change};
+use super::{RecordHeader, RecordRow, Store};
 use rusqlite::OptionalExtension;
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -46,7 +46,7 @@ impl Store {
     /// are more than `limit`.
     pub fn digest_without(&self, ids: &[Id], limit: usize) -> Result<Option<DigestSnapshot>> {
         self.read(|connection| {
-            let unsent = change::query_ids(connection, "SELECT id FROM outbox LIMIT ?", [limit as i64 + 1])?;
+            let unsent = query_ids(connection, "SELECT id FROM outbox LIMIT ?", [limit as i64 + 1])?;
             let ids: HashSet<Id> = ids.iter().copied().chain(unsent).collect();
             if ids.len() > limit {
                 return Ok(None);

@@ -279,7 +279,7 @@ impl Store {
         self.read(|connection| {
             let record = self.load_verified_record(connection, RecordKind::Object, id, check)?;
             record
-                .map(|(record, row)| Ok((record, row, change::load_key(connection, id, grantee)?)))
+                .map(|(record, row)| Ok((record, row, read_records::load_key(connection, id, grantee)?)))
                 .transpose()
         })
     }

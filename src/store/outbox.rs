@@ -3,9 +3,9 @@
 //! Records are sent by priority, and then in the order in which they were queued. An entry's `number` holds both: its
 //! sequence number, minus an offset for its priority. Earlier releases know no priorities, but send in the same order.
 
-use super::connection::sql_error;
+use super::connection::{query_ids, sql_error};
 use super::replica::{load_header_by_id, member_id};
-use super::{Id, RecordHeader, RecordKind, Store, WriteTransaction, change};
+use super::{Id, RecordHeader, RecordKind, Store, WriteTransaction};
 use rusqlite::params;
 use std::ops::Range;
 use strongroom_base::error::Result;
@@ -53,7 +53,7 @@ impl WriteTransaction<'_> {
     pub fn has_unsent_change(&self, id: Id) -> Result<bool> {
         let query = "SELECT id FROM outbox WHERE id = ? AND number < ?";
         let values = params![id.0, OutboxPriority::Bulk.numbers().start];
-        Ok(!change::query_ids(self.connection, query, values)?.is_empty())
+        Ok(!query_ids(self.connection, query, values)?.is_empty())
     }
 
     /// Sends this transaction's records ahead of other changes, if one of them is urgent.
@@ -79,7 +79,7 @@ impl WriteTransaction<'_> {
         }
         let Range { start, end } = OutboxPriority::Normal.numbers();
         let last = "SELECT id FROM outbox WHERE number >= ? AND number < ? ORDER BY number DESC LIMIT 1";
-        let last = change::query_ids(self.connection, last, [start, end])?.pop();
+        let last = query_ids(self.connection, last, [start, end])?.pop();
         last.map_or(Ok(None), |id| load_header_by_id(self.connection, id))
     }
 }
@@ -125,7 +125,7 @@ impl Store {
     pub fn outbox_ends(&self) -> Result<Vec<Id>> {
         let query = "SELECT id FROM outbox \
                      WHERE number IN ((SELECT min(number) FROM outbox), (SELECT max(number) FROM outbox))";
-        self.read(|connection| change::query_ids(connection, query, []))
+        self.read(|connection| query_ids(connection, query, []))
     }
 
     /// Returns the position of the newest entry.

@@ -1,11 +1,11 @@
 //! Read access to records, common to the store and to open write transactions.
 
-use super::connection::{read_meta, sql_error};
+use super::connection::{query_ids, read_meta, sql_error};
 use super::encryption::StoreKeys;
 use super::replica::load_row_by_id;
 use super::search::{find, list_headers};
-use super::{BodyKey, Id, IndexTerm, Record, RecordHeader, RecordKind, RecordRow, change, digest};
-use rusqlite::{Connection, params};
+use super::{BodyKey, Id, IndexTerm, Record, RecordHeader, RecordKind, RecordRow, digest};
+use rusqlite::{Connection, OptionalExtension, params};
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 
@@ -124,21 +124,21 @@ pub trait ReadRecords: RecordSource {
     /// Returns the users who have an object's data key, sorted by id.
     fn grantees(&self, object: Id) -> Result<Vec<Id>> {
         let query = "SELECT holder FROM keys WHERE object = ? ORDER BY holder";
-        self.with_connection(|connection| change::query_ids(connection, query, [object.0]))
+        self.with_connection(|connection| query_ids(connection, query, [object.0]))
     }
 
     /// Returns the IDs of the objects whose encryption key is wrapped for the user `grantee`. This scans the wrapped
     /// keys of all objects.
     fn objects_granted_to(&self, grantee: Id) -> Result<Vec<Id>> {
         self.with_connection(|connection| {
-            change::query_ids(connection, "SELECT object FROM keys WHERE holder = ?", [grantee.0])
+            query_ids(connection, "SELECT object FROM keys WHERE holder = ?", [grantee.0])
         })
     }
 
     /// Loads an object's encryption key (data key), wrapped for the user `grantee`. Returns `None` if that user has no
     /// access.
     fn load_key(&self, object: Id, grantee: Id) -> Result<Option<Vec<u8>>> {
-        self.with_connection(|connection| change::load_key(connection, object, grantee))
+        self.with_connection(|connection| load_key(connection, object, grantee))
     }
 
     /// Returns whether the current version of this record has yet to be replicated.
@@ -154,4 +154,11 @@ pub trait ReadRecords: RecordSource {
     fn local_value(&self, name: &str) -> Result<Option<Vec<u8>>> {
         self.with_connection(|connection| read_meta(connection, name))
     }
+}
+
+pub(crate) fn load_key(connection: &Connection, object: Id, grantee: Id) -> Result<Option<Vec<u8>>> {
+    let mut statement = connection
+        .prepare_cached("SELECT wrapped FROM keys WHERE object = ? AND holder = ?")
+        .map_err(sql_error)?;
+    statement.query_row(params![object.0, grantee.0], |row| row.get(0)).optional().map_err(sql_error)
 }

@@ -1,9 +1,7 @@
 //! Keeps a cluster member from committing a record that etcd would reject, or has no space for.
 
-use super::connection::sql_error;
-use super::{
-    HEADER_COLUMNS, Id, RecordHeader, RecordKind, Store, WriteTransaction, change, read_header_from_row,
-};
+use super::connection::{query_ids, sql_error};
+use super::{HEADER_COLUMNS, Id, RecordHeader, RecordKind, Store, WriteTransaction, read_header_from_row};
 use rusqlite::params;
 use std::collections::HashMap;
 use strongroom_base::error::{Error, Result};
@@ -38,7 +36,7 @@ impl WriteTransaction<'_> {
     /// Returns the stored records that exceed the limit.
     pub fn list_oversized_records(&self, max_request_bytes: u32) -> Result<Vec<Id>> {
         let query = format!("SELECT id FROM records WHERE {SIZE_EXPRESSION} > ?");
-        change::query_ids(self.connection, &query, [i64::from(max_request_bytes) - REQUEST_HEADROOM])
+        query_ids(self.connection, &query, [i64::from(max_request_bytes) - REQUEST_HEADROOM])
     }
 
     /// Lets an existing record keep its present size, even if that exceeds the limit.

@@ -4,12 +4,12 @@
 //! the outbox. A deleted record leaves a small encrypted tombstone (kind `Gone`), so that no host resurrects it.
 //! Conflict resolution is up to the caller of [`WriteTransaction::apply_remote`].
 
-use super::connection::{read_meta, sql_error};
+use super::connection::{query_ids, read_meta, sql_error};
 use super::encryption::{self, StoreKeys};
 use super::export::{read_search_terms, read_wrapped_keys};
 use super::{
     HEADER_COLUMNS, Id, KeyRing, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store,
-    WriteTransaction, change, read_header_from_row,
+    WriteTransaction, read_header_from_row,
 };
 use rusqlite::{Connection, OptionalExtension, params};
 use std::collections::HashSet;
@@ -395,7 +395,7 @@ impl Store {
 
     /// Ids of all records.
     pub fn all_ids(&self) -> Result<Vec<Id>> {
-        self.read(|connection| change::query_ids(connection, "SELECT id FROM records", []))
+        self.read(|connection| query_ids(connection, "SELECT id FROM records", []))
     }
 
     /// Returns the token file's integrity hash (the state digest root) and its number of records. Cluster members that

@@ -3,10 +3,10 @@
 //! A search does not decrypt records. A corrupt object is therefore still listed, and the error appears when an
 //! application uses it.
 
-use super::connection::sql_error;
+use super::connection::{query_ids, sql_error};
 use super::encryption::StoreKeys;
 use super::record::{HEADER_COLUMNS, read_header_from_row};
-use super::{Id, IndexTerm, Record, RecordHeader, RecordKind, WriteTransaction, change};
+use super::{Id, IndexTerm, Record, RecordHeader, RecordKind, WriteTransaction};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use std::collections::HashSet;
 use strongroom_base::error::{Error, Result};
@@ -22,11 +22,7 @@ impl WriteTransaction<'_> {
         let padded_prefix =
             |filler: u8| -> [u8; 16] { std::array::from_fn(|at| prefix.get(at).copied().unwrap_or(filler)) };
         let query = "SELECT id FROM records WHERE kind = ? AND id BETWEEN ? AND ?";
-        crate::change::query_ids(
-            self.connection,
-            query,
-            params![kind as u8, padded_prefix(0), padded_prefix(0xff)],
-        )
+        query_ids(self.connection, query, params![kind as u8, padded_prefix(0), padded_prefix(0xff)])
     }
 }
 
@@ -204,8 +200,7 @@ pub(super) fn list_private_objects(
     let plan =
         if owns_most_records(connection, user)? { TABLE_SCAN_QUERY_PLAN } else { OWNER_INDEX_QUERY_PLAN };
     let mut owned = query_concatenated_ids(connection, plan.owned, user)?;
-    let other_key_length =
-        change::query_ids(connection, plan.other_key_length, params![user.0, own_length as i64])?;
+    let other_key_length = query_ids(connection, plan.other_key_length, params![user.0, own_length as i64])?;
     let mut others = find(connection, keys, RecordKind::Object, &[user], std::slice::from_ref(shared))?;
     if !other_key_length.is_empty() {
         let other_key_length: HashSet<Id> = other_key_length.into_iter().collect();
