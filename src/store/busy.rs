@@ -35,8 +35,11 @@ const RECORDS_PER_PROGRESS_SIGN: usize = 1024;
 enum SharedTimeout {
     Off,
     Unused,
-    /// A write has given up, after it had waited from this time on.
-    RunsSince(Instant),
+    /// A write has waited in vain between these times.
+    Used {
+        since: Instant,
+        until: Instant,
+    },
 }
 
 thread_local! {
@@ -154,7 +157,7 @@ impl<'a> WriteWait<'a> {
         if !may_wait || !has_progress_within(self.path, DEFAULT_BUSY_TIMEOUT / 2) {
             self.is_blocked.store(true, Ordering::Relaxed);
             if !matches!(SHARED_TIMEOUT.get(), SharedTimeout::Off) {
-                SHARED_TIMEOUT.set(SharedTimeout::RunsSince(self.since));
+                SHARED_TIMEOUT.set(SharedTimeout::Used { since: self.since, until: Instant::now() });
             }
             return Err(build_timeout_error(self.path));
         }
@@ -180,11 +183,11 @@ fn has_progress_within(path: &Path, time: Duration) -> bool {
     })
 }
 
-/// Returns when an earlier write of this call or command began to wait in vain, unless somebody has written since.
+/// Returns when an earlier write of this call or command began to wait in vain, unless somebody has written since it gave up.
 fn take_earlier_wait(path: &Path) -> Option<Instant> {
-    let SharedTimeout::RunsSince(since) = SHARED_TIMEOUT.get() else { return None };
+    let SharedTimeout::Used { since, until } = SHARED_TIMEOUT.get() else { return None };
     SHARED_TIMEOUT.set(SharedTimeout::Unused);
-    Some(since).filter(|since| !has_progress_within(path, since.elapsed()))
+    (!has_progress_within(path, until.elapsed())).then_some(since)
 }
 
 /// The error of a write that has timed out. It names the process that holds the write lock.

@@ -6,7 +6,7 @@ use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output, words};
 use pkcs11_tests::keys::{SUSPENDED, bytes, number, set};
 use pkcs11_tests::network::load_client_module;
 use pkcs11_tests::officer::{AdministeredToken, Machine};
-use std::time::Instant;
+use std::time::{Duration, Instant, SystemTime};
 
 #[track_caller]
 fn assert_takes_ten_seconds<T: std::fmt::Debug>(what: &str, change: impl FnOnce() -> T) -> T {
@@ -41,6 +41,12 @@ fn commands_and_calls_wait_ten_seconds_in_all_for_a_stuck_writer() {
             scope.spawn(move || check_command_times_out(local, line));
             scope.spawn(|| check_command_times_out(&socket, line));
         }
+        // The writer's last sign of life comes when the commands are already waiting.
+        scope.spawn(|| {
+            std::thread::sleep(Duration::from_secs(2));
+            let wal = std::fs::File::open(local.path("token.db-wal")).expect("the WAL");
+            wal.set_modified(SystemTime::now()).expect("a new time");
+        });
         let suspended =
             assert_takes_ten_seconds("a suspension", || set(&module, session, key, SUSPENDED, &[1]));
         assert_eq!(suspended, CKR_FUNCTION_FAILED);
