@@ -98,8 +98,9 @@ impl Signer {
         }
         let signature = sign_with_ssh_keygen(&self.path, &statement.text())?;
         let approval = Approval { key: self.public().clone(), signature };
-        approval.verify(statement).map_err(|_| {
+        approval.verify(statement).map_err(|error| {
             failure!("The signature that ssh-keygen made does not fit {}.", self.path.display())
+                .caused_by(error)
                 .hint("check that the key's .pub file belongs to its private key.")
         })?;
         Ok(approval)

@@ -59,8 +59,9 @@ pub(super) fn create_scheduled_backup(context: &mut Context) -> CommandResult {
             _ => build_backup_creation_error(Error::new(code)),
         })
     })?;
-    let pruned = token.prune_backups_as_scheduled(ANONYMOUS_ACCESS, SystemTime::now()).map_err(|_| {
+    let pruned = token.prune_backups_as_scheduled(ANONYMOUS_ACCESS, SystemTime::now()).map_err(|error| {
         failure!("{} was created; old backups were not removed.", created.path.display())
+            .caused_by(error)
             .hint("check the directory's permissions, or run `strongroom backup prune`.")
     })?;
     Ok(build_backup_output(&created, &pruned))

@@ -69,9 +69,9 @@ fn describe_prompt_alternatives(option: &str) -> String {
 /// Parses the `--recipient` values: the public keys of the recovery keys that a backup is encrypted for.
 pub(crate) fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure> {
     let parsed = |text: &String| {
-        text.parse().map_err(|_| {
+        text.parse().map_err(|error| {
             let text = if text.contains("secret") { "A private key" } else { text };
-            usage!("{text} is not a recovery public key, or is mistyped.").hint(
+            usage!("{text} is not a recovery public key, or is mistyped.").caused_by(error).hint(
                 "run `strongroom backup recovery-key generate` to create a recovery key and print its public key.",
             )
         })
@@ -99,8 +99,9 @@ impl BackupSecretOptions {
                 let next = "use the file that `strongroom backup recovery-key generate` created.";
                 let text = read_small(path).map(|bytes| Secret::from(parse_password_file(bytes)));
                 let text = text.map_err(|e| failure!("{}: {e}.", path.display()).hint(next))?;
-                BackupSecret::from_key_file(&text)
-                    .map_err(|_| failure!("{} is not a recovery key.", path.display()).hint(next))
+                BackupSecret::from_key_file(&text).map_err(|error| {
+                    failure!("{} is not a recovery key.", path.display()).caused_by(error).hint(next)
+                })
             }
             (None, Some(path)) => Ok(BackupSecret::Passphrase(password_from_file(path)?)),
             (None, None) => match secret_from_env(PASSPHRASE_VARIABLE) {

@@ -20,8 +20,8 @@ impl Run for ResolveWal {
     fn run(&self, context: &mut Context) -> CommandResult {
         let slot = context.require_existing_token()?.config();
         let remedy = if self.apply { WalRemedy::Apply } else { WalRemedy::SetAside };
-        let kept =
-            Store::resolve_foreign_wal(slot, remedy).map_err(|_| failure!("The WAL is still there."))?;
+        let kept = Store::resolve_foreign_wal(slot, remedy)
+            .map_err(|error| failure!("The WAL is still there.").caused_by(error))?;
         let Some(kept) = kept else {
             crate::ignored::warn_unless_used(false, "--apply", "there is no foreign WAL");
             let message =

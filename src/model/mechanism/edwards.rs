@@ -79,7 +79,7 @@ fn generate_pair(params: Params, public: &Object, _: &Object) -> Result<(KeyMate
 }
 
 fn signature_length_and_scheme(key: &Key, params: Params) -> Result<(usize, EdScheme)> {
-    let curve = curve(key.object()).map_err(|_| Error::KeyTypeInconsistent)?;
+    let curve = curve(key.object()).map_err(|error| Error::KeyTypeInconsistent.after(error))?;
     Ok((curve.signature_length(), scheme(curve, params)?))
 }
 

@@ -123,7 +123,7 @@ fn derive_pbkdf2(params: Params, template: &Object) -> Result<Secret> {
         return Err(Error::MechanismParamInvalid.because(reason));
     }
     let derived = derive::pbkdf2(hash, &password, &salt, iterations, length as usize)?;
-    import::check_secret_key_value(key_type, &derived).map_err(|_| Error::KeySizeRange)?;
+    import::check_secret_key_value(key_type, &derived).map_err(|error| Error::KeySizeRange.after(error))?;
     Ok(derived)
 }
 

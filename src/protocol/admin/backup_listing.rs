@@ -16,8 +16,9 @@ pub fn read_backup_directory(
         return Err(failure!("There is no directory {}.", directory.display())
             .hint("specify the directory with the backups: --folder FOLDER."));
     }
-    list_backups(directory, progress).map_err(|_| {
+    list_backups(directory, progress).map_err(|error| {
         failure!("The backup directory {} cannot be read.", directory.display())
+            .caused_by(error)
             .hint("check the directory's permissions.")
     })
 }
