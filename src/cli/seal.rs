@@ -149,6 +149,7 @@ fn add_seal(context: &mut Context, config: &SealConfig) -> CommandResult {
             // The token has already been unlocked, so `TokenNotRecognized` here refers to the file or credential being
             // added.
             Code::TokenNotRecognized => Failure::new("No seal was added; nothing was changed.")
+                .after(failure)
                 .hint("specify a passphrase file, key file or credential that you can read."),
             _ => failure,
         }
@@ -209,6 +210,7 @@ fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
             ),
             Code::DeviceError => failure.hint("the seal's file may have a new key already: repeat the command, and keep a copy of the file."),
             Code::DeviceMemory => Failure::new("The disk is full. The old seal still works, but its file may have a new key already.")
+                .after(failure)
                 .hint("free some space, repeat the command, and keep a copy of the file."),
             _ => failure,
         }

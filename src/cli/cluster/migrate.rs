@@ -106,6 +106,7 @@ impl Migrate {
             return Err(failure
                 .hint("repair the old etcd. If it is lost, add --force: each host has a copy of the keys."));
         }
+        failure.log();
         Ok(())
     }
 
