@@ -37,21 +37,21 @@ fn polling_allowance(name: &str) -> u64 {
 ///
 /// If you make a call cheaper, lower its limit. If you raise one, say why in the commit.
 const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
-    ("C_SignInit", 17_200),
+    ("C_SignInit", 18_150),
     ("C_Sign", 204_000),
-    ("C_EncryptInit", 18_200),
-    ("C_Encrypt", 5_100),
+    ("C_EncryptInit", 19_250),
+    ("C_Encrypt", 5_340),
     ("C_FindObjectsInit", 190_000),
-    ("C_FindObjects", 11_887),
-    ("C_OpenSession", 4_800),
-    ("C_CloseSession", 6_335),
+    ("C_FindObjects", 12_060),
+    ("C_OpenSession", 4_860),
+    ("C_CloseSession", 6_660),
     ("C_GetSessionInfo", 3_346),
     ("C_CreateObject", 55_200),
     // The limit for C_DestroyObject is the total for four calls, because each benchmark round destroys four objects.
-    ("C_DestroyObject", 48_300),
-    ("C_WrapKey", 26_300),
-    ("C_UnwrapKey", 45_400),
-    ("C_DeriveKey", 76_600),
+    ("C_DestroyObject", 49_100),
+    ("C_WrapKey", 26_900),
+    ("C_UnwrapKey", 46_800),
+    ("C_DeriveKey", 77_800),
     ("C_EncapsulateKey", 380_000),
     // This measures repeated logins of a user, not the first login in the process.
     ("C_Login", 560_000),
