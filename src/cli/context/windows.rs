@@ -7,7 +7,7 @@ use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_model::token::{Role, UserListing};
 use strongroom_protocol::admin::envelope::Sink;
-use strongroom_protocol::admin::report::{Failure, Output, Report, failure};
+use strongroom_protocol::admin::report::{Failure, Output, failure};
 use strongroom_protocol::admin::requests::RequestKind;
 
 #[derive(Default)]
