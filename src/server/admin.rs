@@ -119,7 +119,7 @@ pub(crate) fn serve(
         }
         Ok(())
     };
-    // A connection carries one command, whose login and changes are separate requests.
+    // A command's login and its changes are separate requests.
     application.run(|| with_one_busy_timeout(serve_requests))
 }
 

@@ -5,8 +5,8 @@
 //! error that names the blocking process. It waits longer for a writer that is making progress, as when a user with
 //! 100,000 objects is deleted in one transaction.
 //!
-//! One call or command may write several times, and may queue behind other threads. Its ten seconds count from its first
-//! wait for the same writer.
+//! One call or command may write several times, and may queue behind other threads. All its waits for the same writer
+//! share the ten seconds.
 
 use super::connection::sql_error;
 use super::new_file::touch;
@@ -35,10 +35,11 @@ const RECORDS_PER_PROGRESS_SIGN: usize = 1024;
 enum SharedTimeout {
     Off,
     Unused,
-    /// A write has waited in vain between these times.
+    /// Writes have waited in vain for this long, for the process `holder`. The last one gave up at `until`.
     Used {
-        since: Instant,
+        waited: Duration,
         until: Instant,
+        holder: Option<u32>,
     },
 }
 
@@ -108,7 +109,8 @@ pub(super) struct WriteWait<'a> {
 impl<'a> WriteWait<'a> {
     pub(super) fn begin(path: &'a Path, is_blocked: &'a AtomicBool) -> WriteWait<'a> {
         let queued_at = Instant::now();
-        let since = take_earlier_wait(path).unwrap_or(queued_at);
+        let since =
+            take_earlier_wait(path).and_then(|waited| queued_at.checked_sub(waited)).unwrap_or(queued_at);
         WriteWait { path, is_blocked, queued_at, since, has_warned: false }
     }
 
@@ -156,10 +158,11 @@ impl<'a> WriteWait<'a> {
             BUSY_TIMEOUT.get() > SHORT_BUSY_TIMEOUT && self.queued_at.elapsed() < MAX_WAIT_FOR_ACTIVE_WRITER;
         if !may_wait || !has_progress_within(self.path, DEFAULT_BUSY_TIMEOUT / 2) {
             self.is_blocked.store(true, Ordering::Relaxed);
+            let (holder, until) = (write_lock_holder(self.path), Instant::now());
             if !matches!(SHARED_TIMEOUT.get(), SharedTimeout::Off) {
-                SHARED_TIMEOUT.set(SharedTimeout::Used { since: self.since, until: Instant::now() });
+                SHARED_TIMEOUT.set(SharedTimeout::Used { waited: until - self.since, until, holder });
             }
-            return Err(build_timeout_error(self.path));
+            return Err(build_timeout_error(holder));
         }
         if !std::mem::replace(&mut self.has_warned, true) {
             let (path, seconds) = (self.path.display(), DEFAULT_BUSY_TIMEOUT.as_secs());
@@ -183,17 +186,20 @@ fn has_progress_within(path: &Path, time: Duration) -> bool {
     })
 }
 
-/// Returns when an earlier write of this call or command began to wait in vain, unless somebody has written since it gave up.
-fn take_earlier_wait(path: &Path) -> Option<Instant> {
-    let SharedTimeout::Used { since, until } = SHARED_TIMEOUT.get() else { return None };
+/// Returns how long the earlier writes of this call or command have waited, if the same writer is still stuck. After a long pause, as
+/// at a prompt, that cannot be told: the writer may have rolled back, and begun another transaction.
+fn take_earlier_wait(path: &Path) -> Option<Duration> {
+    let SharedTimeout::Used { waited, until, holder } = SHARED_TIMEOUT.get() else { return None };
     SHARED_TIMEOUT.set(SharedTimeout::Unused);
-    (!has_progress_within(path, until.elapsed())).then_some(since)
+    let pause = until.elapsed();
+    (pause < DEFAULT_BUSY_TIMEOUT && !has_progress_within(path, pause) && write_lock_holder(path) == holder)
+        .then_some(waited)
 }
 
 /// The error of a write that has timed out. It names the process that holds the write lock.
-fn build_timeout_error(path: &Path) -> Error {
+fn build_timeout_error(holder: Option<u32>) -> Error {
     let seconds = BUSY_TIMEOUT.get().as_secs();
-    let lock_holder = match write_lock_holder(path) {
+    let lock_holder = match holder {
         Some(process) => {
             format!("pid {process}; stop it, or resume it (kill -CONT {process}) if it is suspended")
         }
@@ -242,4 +248,23 @@ fn lock_holders(file: &Path, wanted: impl Fn(&str, &str) -> bool) -> Vec<u32> {
         process.parse().ok().filter(|_| is_wanted)
     });
     found.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_time_spent_waiting_for_the_same_writer_is_carried_over() {
+        // Nobody holds a lock on this file.
+        let (path, second) = (Path::new("/nonexistent/token.db"), Duration::from_secs(1));
+        for (pause, holder, expected) in [(3, None, Some(second)), (3, Some(7), None), (13, None, None)] {
+            SHARED_TIMEOUT.set(SharedTimeout::Used {
+                waited: second,
+                until: Instant::now() - pause * second,
+                holder,
+            });
+            assert_eq!(take_earlier_wait(path), expected, "{pause} s, {holder:?}");
+        }
+    }
 }
