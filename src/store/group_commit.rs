@@ -221,14 +221,22 @@ impl Store {
     /// Takes the write connection. Only a durable write can share its holder's commit.
     fn lock_writer(&self, mode: CommitMode) -> Result<(WriterGuard<'_>, WriteWait<'_>)> {
         let mut wait = WriteWait::begin(self.connector.resolved_path(), &self.are_writes_blocked);
-        let slot = wait.poll_while_blocked(|| self.writer.try_lock())?.unwrap_or_else(|| {
+        // Behind a stuck writer, each thread must poll, so that it can give up in time. So those that have queued before the first
+        // timeout get the connection first, and then poll too.
+        let try_lock =
+            || (self.waiting_writers.load(Ordering::SeqCst) == 0).then(|| self.writer.try_lock()).flatten();
+        loop {
+            if let Some(slot) = wait.poll_while_blocked(try_lock)? {
+                return Ok((WriterGuard { store: self, slot }, wait));
+            }
             let joining = u32::from(mode == CommitMode::Durable);
             self.waiting_writers.fetch_add(joining, Ordering::SeqCst);
-            let slot = self.writer.lock();
+            let guard = WriterGuard { store: self, slot: self.writer.lock() };
             self.waiting_writers.fetch_sub(joining, Ordering::SeqCst);
-            slot
-        });
-        Ok((WriterGuard { store: self, slot }, wait))
+            if !self.are_writes_blocked.load(Ordering::Relaxed) {
+                return Ok((guard, wait));
+            }
+        }
     }
 
     fn write_grouped(

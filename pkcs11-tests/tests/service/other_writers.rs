@@ -3,7 +3,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::call;
 use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output, words};
-use pkcs11_tests::keys::{SUSPENDED, bytes, number, set};
+use pkcs11_tests::keys::{SUSPENDED, bytes, number, set, yes};
 use pkcs11_tests::network::load_client_module;
 use pkcs11_tests::officer::{AdministeredToken, Machine};
 use std::time::{Duration, Instant, SystemTime};
@@ -56,6 +56,30 @@ fn commands_and_calls_wait_ten_seconds_in_all_for_a_stuck_writer() {
     assert_eq!(destroyed, Err(CKR_FUNCTION_FAILED));
     drop(writer);
     assert_eq!(module.destroy(session, key), Ok(()));
+    assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
+}
+
+#[test]
+fn a_thread_that_retries_does_not_prolong_the_wait_of_those_that_have_queued() {
+    let token = AdministeredToken::start();
+    let module = load_client_module(&token.socket_client().config);
+    module.user();
+    let sessions = [(); 4].map(|()| module.session(pkcs11_tests::RW).expect("a session"));
+    let writer = rusqlite::Connection::open(token.local.path("token.db")).expect("the token's file");
+    writer.execute_batch("BEGIN IMMEDIATE").expect("the write lock");
+    std::thread::scope(|scope| {
+        for (position, session) in (0..).zip(sessions) {
+            let module = &module;
+            scope.spawn(move || {
+                std::thread::sleep(Duration::from_millis(300) * position);
+                for _ in 0..2 {
+                    let create = || module.create(session, &[number(CKA_CLASS, CKO_DATA), yes(CKA_TOKEN)]);
+                    assert_eq!(assert_takes_ten_seconds("a creation", create), Err(CKR_FUNCTION_FAILED));
+                }
+            });
+        }
+    });
+    drop(writer);
     assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
 }
 
