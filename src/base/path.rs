@@ -16,7 +16,7 @@ pub fn file_error(path: &Path, error: &std::io::Error) -> Error {
 }
 
 /// Returns whether an error only means that the file's name is too long, or that too many files are open.
-fn is_about_opening(error: &std::io::Error) -> bool {
+pub fn is_about_opening(error: &std::io::Error) -> bool {
     #[cfg(unix)]
     if let Some(rustix::io::Errno::MFILE | rustix::io::Errno::NFILE) = rustix::io::Errno::from_io_error(error)
     {

@@ -15,7 +15,7 @@ use std::io::Write;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use strongroom_base::directory::{Location, locate, require_regular};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_crypto::{Secret, argon2id, derive};
 use strongroom_model::config::{
     PassphraseSource, SealConfig, parse_password_file, read_small, trim_line_endings,
@@ -150,7 +150,12 @@ pub fn passphrase(bytes: Vec<u8>) -> Result<Secret> {
 }
 
 fn build_unreadable_key_error(path: &Path, error: &std::io::Error) -> Error {
-    Error::TokenNotRecognized.because(format_args!("seal key {}: {error}", path.display()))
+    let unreadable = Error::TokenNotRecognized.because(format_args!("seal key {}: {error}", path.display()));
+    if strongroom_base::path::is_about_opening(error) {
+        unreadable.with_cause(Cause::UnopenedFile)
+    } else {
+        unreadable
+    }
 }
 
 /// Returns the permission bits that a secret file must not have. As in PostgreSQL, a root-owned file may be
