@@ -162,10 +162,10 @@ impl<'a> RequestedKey<'a> {
 
     /// Maps a token error from using `key` to an XKS error.
     fn to_xks_error(&self, key: Handle, error: Error) -> XksError {
-        error.log();
+        let (code, other) = (error.code(), XksError::from(error));
         // Invalidate the cache, because the key may have changed.
         self.store.invalidate_key(self.key_id);
-        match error.code() {
+        match code {
             // After a logout, the handles of the user's keys are invalid.
             Code::KeyHandleInvalid | Code::ObjectHandleInvalid if self.account.is_logged_out() => {
                 PROXY_NOT_LOGGED_IN_ERROR
@@ -190,7 +190,7 @@ impl<'a> RequestedKey<'a> {
                     _ => XksErrorKind::InvalidKeyUsage.because("the key does not permit this operation"),
                 }
             }
-            _ => error.into(),
+            _ => other,
         }
     }
 
