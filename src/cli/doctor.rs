@@ -101,10 +101,10 @@ impl Doctor {
         let failure = context.config().err();
         let usable = failure.is_none();
         // With --softhsm2-token, the configuration may be sound, and the token be what is wrong.
-        let token_failure = failure.filter(|_| {
-            context.options.softhsm2_token.is_some()
-                && strongroom_softhsm2::configuration::DropInConfig::load().is_ok()
-        });
+        let is_about_token = context.options.softhsm2_token.is_some()
+            && strongroom_softhsm2::configuration::DropInConfig::load().is_ok();
+        failure.iter().filter(|_| !is_about_token).for_each(Failure::log);
+        let token_failure = failure.filter(|_| is_about_token);
         let configuration = check_configuration(context, usable || token_failure.is_some());
         let mut findings = vec![files::check_module_installed(), configuration];
         findings.extend(
@@ -122,7 +122,7 @@ impl Doctor {
 
     #[cfg(windows)]
     fn findings(&self, context: &mut Context) -> Result<Vec<Finding>, Failure> {
-        let usable = context.config().is_ok();
+        let usable = context.config().inspect_err(Failure::log).is_ok();
         let mut findings = vec![check_configuration(context, usable)];
         if usable {
             findings.extend(context.config()?.remote.iter().flat_map(services::check_service));

@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::SlotConfig;
 use strongroom_store::sync_lock::{self, SyncLock};
@@ -144,11 +144,10 @@ pub(crate) fn forget_parent_threads() {
     std::mem::take(&mut threads.all).into_iter().for_each(std::mem::forget);
 }
 
-/// Runs `f`, and returns `None` if it fails or panics. A panic is logged.
+/// Runs `f`, and returns `None` if it fails or panics. Both are logged, because the thread has no caller.
 fn catch_error_or_panic<T>(f: impl FnOnce() -> Result<T>) -> Option<T> {
     match catch_unwind(AssertUnwindSafe(f)) {
-        Ok(Ok(result)) => Some(result),
-        Ok(Err(_)) => None,
+        Ok(result) => result.inspect_err(Error::log).ok(),
         Err(panic) => {
             // Dropping the panic's value could panic again.
             std::mem::forget(panic);
@@ -320,7 +319,6 @@ impl AgentHooks for ReplicationThread {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use strongroom_base::error::Error;
     use strongroom_model::config::ClusterConfig;
 
     #[test]

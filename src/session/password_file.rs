@@ -30,7 +30,10 @@ pub fn log_in_with<T>(
         Err(error) if error == Error::PinLocked => error,
         result => return result,
     };
-    resume()?.ok_or(refusal)
+    let Some(resumed) = resume()? else { return Err(refusal) };
+    // The call succeeds, but the next start of the program will not.
+    refusal.log();
+    Ok(resumed)
 }
 
 fn describe(error: std::io::Error) -> String {

@@ -36,7 +36,10 @@ pub(crate) fn format_status_line(token: &Token) -> Result<String, Error> {
             format!("the backups in {} are dated in the future", folder.display())
         }
         (None, Ok(_)) => format!("none in {}", folder.display()),
-        (None, Err(_)) => format!("{} cannot be read", folder.display()),
+        (None, Err(error)) => {
+            error.log();
+            format!("{} cannot be read", folder.display())
+        }
     };
     Ok(format!("{schedule}; {last}"))
 }

@@ -47,7 +47,10 @@ pub(super) fn list_openings(context: &mut Context, key: Handle) -> Result<Option
     for host in hosts {
         match host.ask(context, |context| context.administer(ListOpenings { key })) {
             Ok(listed) => openings.get_or_insert_default().extend(listed),
-            Err(_) => missing_hosts.extend(host.name()),
+            Err(failure) => {
+                failure.log();
+                missing_hosts.extend(host.name());
+            }
         }
     }
     Ok(openings.map(|openings| KnownOpenings { openings, missing_hosts }))

@@ -257,7 +257,7 @@ impl Slot {
             && (call.function.needs_login()
                 || matches!(call.function.class(), Class::Operation(kinds, _) if is_private(kinds)))
         {
-            return Err(Error::UserNotLoggedIn.into());
+            return Err(Error::UserNotLoggedIn.because(super::login::LOGIN_LOST_MESSAGE).into());
         }
         // Bind the session to the host that runs its operations. C_SetOperationState is the exception: it goes to the
         // host that saved the state, and rebinds the session only after it succeeds.

@@ -392,7 +392,7 @@ impl Slot {
             }
             _ if state.login.as_ref().is_some_and(|now| now.number == login.number) => {
                 state.end_login(true);
-                Error::UserNotLoggedIn.because(LOGIN_LOST_MESSAGE).log();
+                log::warn!("{LOGIN_LOST_MESSAGE}");
             }
             _ => {}
         }
@@ -528,5 +528,5 @@ fn is_public_session_response(session_info: &Response<'_>) -> bool {
     )
 }
 
-const LOGIN_LOST_MESSAGE: &str = "the login has ended: it expired, an officer ended it, or the user was locked, deleted or given new keys; log in \
+pub(super) const LOGIN_LOST_MESSAGE: &str = "the login has ended: it expired, an officer ended it, or the user was locked, deleted or given new keys; log in \
  again, or restart the program";

@@ -254,10 +254,15 @@ impl CryptoTask {
             }
             Err(ended) => return Err(ended.into()),
         };
-        let mut untried = Vec::new();
+        let (mut untried, mut failure) = (Vec::new(), Failure::from(error));
         for other in versions::list_other_versions(&self.session, self.key)? {
             let name = versions::version_label_or_id(&self.session, other)?;
-            if !detects_wrong_key || self.start(user, other).is_err() {
+            if !detects_wrong_key {
+                untried.push(name);
+                continue;
+            }
+            if let Err(refusal) = self.start(user, other) {
+                failure = failure.after(refusal);
                 untried.push(name);
                 continue;
             }
@@ -270,7 +275,6 @@ impl CryptoTask {
                 Err(OperationError::Failed(failure)) => return Err(failure),
             }
         }
-        let failure = Failure::from(error);
         Err(match untried.is_empty() {
             true => failure,
             false => failure.hint(hint!(

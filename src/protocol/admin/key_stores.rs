@@ -52,7 +52,10 @@ fn find_objects_created_by_user(token: &dyn Calls, template: Template) -> Result
     let mut own = Vec::new();
     for object in token.find(template)? {
         let is_own = match token.is_own(object) {
-            Err(error) if error == Error::FunctionNotSupported => infer_user_created_object(token, object)?,
+            Err(error) if error == Error::FunctionNotSupported => {
+                error.log();
+                infer_user_created_object(token, object)?
+            }
             result => result?,
         };
         own.extend(is_own.then_some(object));

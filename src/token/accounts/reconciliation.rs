@@ -367,7 +367,7 @@ pub(crate) fn renew_keys_on_password_change(
         // This user has no escrowed keys: the account was restored from a backup, and that backup's reset key (the
         // escrow key for password resets) no longer exists. Escrow the keys now.
         (ResetPolicy::Keeps, Role::User) if user.escrowed_keys.is_empty() => {
-            reset_key::escrow_to_public_key(change, user, &keys).is_ok()
+            reset_key::escrow_to_public_key(change, user, &keys).inspect_err(Error::log).is_ok()
         }
         (ResetPolicy::Quorum { threshold }, Role::User) => {
             match approvals::distribute_shares(change, user, &keys, threshold) {

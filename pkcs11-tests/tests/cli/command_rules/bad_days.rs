@@ -110,3 +110,16 @@ fn advice_leads_out_of_a_damaged_seal_key_and_moves_no_other_file() {
     follow_advice(&sandbox, "strongroom verify", &mut Vec::new());
     sandbox.output("strongroom verify; strongroom crypto sign site data; test -e token.db2");
 }
+
+#[test]
+fn a_command_that_continues_after_a_failure_still_gives_its_reason() {
+    let sandbox = fixture().copy();
+    let doctor = sandbox.run("echo 'bad = 1' >bad.toml; STRONGROOM_CONFIG=bad.toml strongroom doctor");
+    assert_contains(&doctor.stderr, "TOML parse error");
+    let decrypted = sandbox.run(
+        "strongroom key create rot --type AES-256; strongroom crypto encrypt rot --data text --out ciphertext
+         strongroom key rotate rot; strongroom key rotate rot --finish; strongroom key suspend rot.v1 --only
+         strongroom crypto decrypt rot ciphertext",
+    );
+    assert_contains(&decrypted.stderr, "CKR_KEY_FUNCTION_NOT_PERMITTED");
+}
