@@ -42,6 +42,8 @@ struct CachedAttributes {
     validity: Option<Validity>,
     /// A bit set of the CK_BBOOL attributes that are true. [`bit`] gives the mask for each attribute.
     flags: u32,
+    /// The same, without the usages that the owner has turned off.
+    usable_flags: u32,
 }
 
 impl CachedAttributes {
@@ -55,6 +57,7 @@ impl CachedAttributes {
             has_allowed_mechanisms,
             validity: Validity::of(object),
             flags: object.true_flags(),
+            usable_flags: object.usable_flags(),
         }
     }
 }
@@ -274,9 +277,9 @@ impl Key {
         self.cached.flags & bit(kind) != 0
     }
 
-    /// Returns whether the usage attribute `usage`, such as CKA_SIGN, is true.
+    /// Returns whether the usage attribute `usage`, such as CKA_SIGN, is true, and not withdrawn.
     pub fn has_usage(&self, usage: u64) -> bool {
-        self.flag(usage)
+        self.cached.usable_flags & bit(usage) != 0
     }
 
     /// Whether CKA_ALLOWED_MECHANISMS lets a mechanism use this key.

@@ -33,6 +33,7 @@ use cryptoki_sys::{
     CKA_CLASS, CKA_EXTRACTABLE, CKA_ID, CKA_KEY_TYPE, CKA_LABEL, CKA_PRIVATE, CKA_SENSITIVE, CKA_TOKEN,
     CKA_UNIQUE_ID,
 };
+use std::borrow::Cow;
 
 /// A list of attributes supplied by a caller, in the caller's order.
 pub type Template = Vec<(AttributeType, Value)>;
@@ -52,6 +53,9 @@ pub struct Object {
     present_flags: u32,
     /// A bit mask of the CK_BBOOL attributes that are true.
     set: u32,
+    /// A bit mask of the usages that the key's owner has turned off, whatever `set` says (`restrictions/usages.rs`). It is not
+    /// encoded.
+    withdrawn: u32,
     /// All other attributes, sorted by type.
     others: Vec<(AttributeType, Value)>,
     /// The raw CKA_UNIQUE_ID of a session object, which is formatted as text only when read. `None` for a token object.
@@ -67,6 +71,7 @@ impl Object {
         Object {
             present_flags: 0,
             set: 0,
+            withdrawn: 0,
             others: Vec::with_capacity(others),
             id_in_memory: None,
             material: Material::NONE,
@@ -156,6 +161,43 @@ impl Object {
     #[inline]
     pub fn flag(&self, kind: AttributeType) -> bool {
         self.set & attribute::bit(kind) != 0
+    }
+
+    /// Returns whether a key may be used in this way. The key rules ask [`Object::flag`] instead, which ignores withdrawals.
+    pub fn has_usage(&self, usage: AttributeType) -> bool {
+        self.usable_flags() & attribute::bit(usage) != 0
+    }
+
+    /// Returns whether the key's restrictions say that its owner has turned this usage off.
+    pub fn is_withdrawn(&self, usage: AttributeType) -> bool {
+        self.withdrawn & attribute::bit(usage) != 0
+    }
+
+    fn set_withdrawn(&mut self, usage: AttributeType, is_withdrawn: bool) {
+        let bit = attribute::bit(usage);
+        if is_withdrawn { self.withdrawn |= bit } else { self.withdrawn &= !bit }
+    }
+
+    /// Returns the key with its withdrawn usages set to false. The key rules must approve that change like any other.
+    pub fn without_withdrawn_usages(&self) -> Cow<'_, Object> {
+        match self.withdrawn {
+            0 => Cow::Borrowed(self),
+            _ => Cow::Owned(Object { set: self.usable_flags(), withdrawn: 0, ..self.clone() }),
+        }
+    }
+
+    /// Returns the key as it is stored, without the mask of its withdrawn usages.
+    pub fn unmasked(&self) -> Cow<'_, Object> {
+        match self.withdrawn {
+            0 => Cow::Borrowed(self),
+            _ => Cow::Owned(Object { withdrawn: 0, ..self.clone() }),
+        }
+    }
+
+    /// Like [`Object::true_flags`], without the withdrawn usages.
+    #[inline(always)]
+    pub(crate) fn usable_flags(&self) -> u32 {
+        self.set & !self.withdrawn
     }
 
     /// Returns a bit mask of the CK_BBOOL attributes that are true. [`attribute::bit`] assigns the bits.

@@ -9,7 +9,14 @@
 //! This is an observed-remove set. If a replica lacks a statement that its version vector covers, the statement was
 //! replaced there. If the version vector does not cover it, the statement is new to that replica.
 //!
-//! To add a restriction, add a row to [`RESTRICTION_RULES`].
+//! To add a restriction:
+//!
+//! 1. Add a row to [`RESTRICTION_RULES`]. The owner's changes of that attribute are then recorded, merged, applied to every
+//!    version, and compared after a restore.
+//! 2. Enforce the attribute where a key is used (`Token::check_key_use`), and teach `find_rights` in
+//!    `token/backup/tests/withdrawals/` to observe it. That test fails until it can.
+//! 3. Raise `FEATURE_LEVEL` (`token/replica/feature_levels.rs`), and let the command name the members below it. Older releases
+//!    keep and merge statements of any kind, but enforce only those that they know.
 
 mod encoding;
 mod history;
@@ -18,6 +25,7 @@ mod legacy_attributes;
 mod owners;
 #[cfg(test)]
 mod tests;
+mod usages;
 
 pub use history::ListedVersion;
 pub use legacy_attributes::{apply_restriction_changes, has_reversible_restriction};
@@ -185,6 +193,14 @@ struct RestrictionStatement {
     except: Vec<RawId>,
 }
 
+impl RestrictionStatement {
+    /// Returns whether the statement is about this version, or about all versions without exempting it.
+    fn applies_to(&self, version: RawId) -> bool {
+        self.subject.version == version
+            || self.subject.version == WILDCARD_ID && !self.except.contains(&version)
+    }
+}
+
 /// Returns the exception list for a new restriction statement: only `WRITTEN_TO_VERSIONS_MARKER` if `kind` is a
 /// restriction attribute, otherwise empty.
 fn initial_exempt_versions(kind: AttributeType) -> Vec<RawId> {
@@ -236,6 +252,8 @@ impl Restrictions {
         let last = self.version_vector.entry(author).or_default();
         *last = writer.now.max(*last + 1);
         let (number, value) = (*last, value.to_vec());
+        // An earlier statement of this author says the same.
+        self.statements.retain(|one| one.author != author);
         self.statements.push(RestrictionStatement { subject, author, number, value, except });
         self.statements.sort_unstable();
     }
@@ -243,9 +261,9 @@ impl Restrictions {
     /// Returns the restriction statements that apply to the key version in `subject`, including those that cover all
     /// versions and do not exempt it.
     fn statements_for(&self, subject: RestrictionTarget) -> impl Iterator<Item = &RestrictionStatement> {
-        let all = RestrictionTarget { version: WILDCARD_ID, ..subject };
         self.statements.iter().filter(move |one| {
-            one.subject == subject || one.subject == all && !one.except.contains(&subject.version)
+            (one.subject.kind, one.subject.user) == (subject.kind, subject.user)
+                && one.applies_to(subject.version)
         })
     }
 
@@ -487,8 +505,8 @@ impl Restrictions {
         }
     }
 
-    /// Writes the recorded restrictions into the attributes of a key version, and retires that version if it has been
-    /// superseded. `id` is the version's CKA_UNIQUE_ID.
+    /// Writes the recorded restrictions into the attributes of a key version, masks its withdrawn usages, and retires it if it has
+    /// been superseded. `id` is the version's CKA_UNIQUE_ID.
     ///
     /// The record belongs to an id, and another key under that id may have written it. So it lifts only what the key's
     /// owner could lift alone. An approved change of a closed key is written to that key's own attributes.
@@ -506,6 +524,9 @@ impl Restrictions {
                 rule.kind,
                 if is_permanent { rule.stricter.pick_stricter(recorded, &own) } else { recorded },
             );
+        }
+        for usage in self.withdrawn_usages(id, version::number(object)) {
+            object.set_withdrawn(usage, true);
         }
         if self.is_unreadable_for(id) {
             object.set(CKA_EXTRACTABLE, Value::Bool(false));

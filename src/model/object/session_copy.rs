@@ -50,7 +50,7 @@ impl Original {
 
 /// Returns a reference to the token key `key`, which has this handle.
 pub fn refer_to_original(key: &Object, handle: Handle, hash_key: &[u8]) -> Original {
-    let flags = withdrawable_flags().rev().fold(0, |bits, kind| bits << 1 | u16::from(key.flag(kind)));
+    let flags = withdrawable_flags().rev().fold(0, |bits, kind| bits << 1 | u16::from(key.has_usage(kind)));
     Original { handle, fingerprint: key.fingerprint(hash_key), flags, id: None }
 }
 
@@ -75,7 +75,7 @@ pub(super) fn inherit_restrictions(reference: &Original, original: &Object, copy
         copy.set(attribute::CKA_STRONGROOM_RETIRED, Value::Bool(true));
     }
     for (position, kind) in withdrawable_flags().enumerate() {
-        if reference.flags >> position & 1 == 1 && !original.flag(kind) && copy.flag(kind) {
+        if reference.flags >> position & 1 == 1 && !original.has_usage(kind) && copy.flag(kind) {
             copy.set(kind, Value::Bool(false));
         }
     }
@@ -83,7 +83,7 @@ pub(super) fn inherit_restrictions(reference: &Original, original: &Object, copy
 
 /// Limits a joined `copy` to what a user may do with `original` if it is only shared with them.
 pub fn limit_to_shared_use(original: &Object, copy: &mut Object) {
-    let lacking = withdrawable_flags().filter(|kind| !original.flag(*kind));
+    let lacking = withdrawable_flags().filter(|kind| !original.has_usage(*kind));
     for kind in lacking.chain([CKA_EXTRACTABLE, CKA_COPYABLE, CKA_DERIVE]) {
         if copy.flag(kind) {
             copy.set(kind, Value::Bool(false));

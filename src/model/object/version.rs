@@ -232,9 +232,10 @@ pub fn retire_with_grace_period(object: &Object, until: [u8; 8]) -> Object {
 }
 
 /// Returns the template for generating the next version of a key. It has all caller-settable attributes of `object`
-/// except [`PER_VERSION_ATTRIBUTES`]. An end date before `today` is dropped, so that the new version does not start out
+/// except [`PER_VERSION_ATTRIBUTES`] and its withdrawn usages. An end date before `today` is dropped, so that the new version does not start out
 /// expired.
 pub fn next_version_template(object: &Object, today: [u8; 8]) -> Result<Template> {
+    let object = &*object.without_withdrawn_usages();
     let rules = AttributeRules::of(object)?;
     let has_expired = is_expired(object, today);
     let chosen = |(kind, value): &(AttributeType, &Value)| {
@@ -274,7 +275,7 @@ pub fn public_key_template(private: &Object) -> Template {
         (CKA_UNWRAP, CKA_WRAP),
         (CKA_DECAPSULATE, CKA_ENCAPSULATE),
     ];
-    template.extend(mirrored.map(|(does, undoes)| (undoes, Value::Bool(private.flag(does)))));
+    template.extend(mirrored.map(|(does, undoes)| (undoes, Value::Bool(private.has_usage(does)))));
     match private.key_type() {
         Some(CKK_RSA) => {
             let bits = 8 * private.bytes(CKA_MODULUS).len() as u64;

@@ -13,6 +13,7 @@ mod schedules;
 mod second_factors;
 mod undecodable_records;
 mod unreadable_restrictions;
+mod usages;
 
 use super::super::tests::reset::{OfflineAttacker, QUORUM, fixture_with_objects};
 use super::super::tests::{

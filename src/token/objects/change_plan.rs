@@ -4,7 +4,7 @@
 use super::sharing::{SharingChange, find_recipient};
 use crate::transaction::WriteDurability;
 use cryptoki_sys::CKA_TRUSTED;
-use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
+use strongroom_model::object::attribute::{CKA_STRONGROOM_SUSPENDED, USAGES};
 use strongroom_model::object::restrictions::is_restriction;
 use strongroom_model::object::{Template, Value};
 
@@ -51,6 +51,10 @@ impl ChangeRequest<'_> {
         self.attributes().into_iter().filter(|(kind, _)| is_restriction(*kind)).collect()
     }
 
+    pub(super) fn changes_usages(&self) -> bool {
+        self.changes.iter().any(|(kind, _)| USAGES.contains(kind))
+    }
+
     /// Returns whether any part of the request applies to all versions of a key.
     pub(super) fn affects_all_versions(&self) -> bool {
         !self.sharing_changes.is_empty() || !self.restrictions().is_empty()
@@ -74,7 +78,7 @@ impl ChangeRequest<'_> {
             includes_related_objects: find_recipient(self.sharing_changes).is_some(),
             audits_other_versions: includes_other_versions && !self.restrictions().is_empty(),
             only_restricts_without_approval: circumstances.is_closed_and_stale,
-            invalidates_restrictions: self.affects_all_versions() || concerns_copies,
+            invalidates_restrictions: self.affects_all_versions() || self.changes_usages() || concerns_copies,
         }
     }
 }
@@ -82,7 +86,7 @@ impl ChangeRequest<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cryptoki_sys::{CKA_END_DATE, CKA_LABEL};
+    use cryptoki_sys::{CKA_END_DATE, CKA_LABEL, CKA_SIGN};
     use strongroom_model::Id;
 
     #[test]
@@ -96,6 +100,7 @@ mod tests {
             |sharing_changes| ChangeRequest { sharing_changes, suspended: None, changes: Vec::new() };
         let label = set(CKA_LABEL, Value::Bytes(b"new".to_vec()));
         let trust = set(CKA_TRUSTED, Value::Bool(false));
+        let usage = set(CKA_SIGN, Value::Bool(false));
         let end_date = set(CKA_END_DATE, Value::Date(None));
         let suspension = ChangeRequest { suspended: Some(Value::Bool(true)), ..sharing(&[]) };
         let share = sharing(&[SharingChange::Share(Id([1; 16]))]);
@@ -107,6 +112,7 @@ mod tests {
         for (name, request, circumstances, expected) in [
             ("a label", &label, all, ""),
             ("trust", &trust, all, "invalidates"),
+            ("a usage", &usage, all, "invalidates"),
             ("an end date", &end_date, all, "versions audits invalidates"),
             ("one version's end date", &end_date, one, "invalidates"),
             ("a suspension", &suspension, all, "versions audits invalidates"),

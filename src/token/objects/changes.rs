@@ -2,13 +2,13 @@
 //!
 //! Restrictions, ownership and sharing apply to all versions of a key. Restrictions are stored in a shared record
 //! (`restrictions.rs`) and, for older builds, also in each version's attributes. Ownership and sharing changes rewrite
-//! each version's record. Other attributes, such as the label, belong to one version. A session can also limit its
+//! each version's record. Other attributes, such as the label and the usages (`usages.rs`), belong to one version. A session can also limit its
 //! changes to one version ([`Token::limit_changes_to_one_version`]).
 
 use super::change_plan::{ChangeCircumstances, ChangePlan, ChangeRequest};
 use super::rotation::{self, rewrite_object};
 use super::sharing::{self, SharingChange, find_recipient};
-use super::{format_attribute_names, restrictions};
+use super::{format_attribute_names, restrictions, usages};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::policy::{self, Operation, attacks};
@@ -209,7 +209,7 @@ fn write_related_object(
         // If this write won the conflict, the activation would be lost and no version would have the key's label.
         let may_conflict =
             is_pending && change.member_id().is_some() && !has_reversible_restriction(&stored_object);
-        if request.sharing_changes.is_empty() && (object == stored_object || may_conflict) {
+        if request.sharing_changes.is_empty() && (*object.unmasked() == stored_object || may_conflict) {
             return Ok(());
         }
     }
@@ -354,9 +354,12 @@ impl Token {
         // Owner, sharing and suspension may change even if an object is not CKA_MODIFIABLE.
         if request.sharing_changes.is_empty() && request.suspended.is_none() || !request.changes.is_empty() {
             policy::check_object_permission(access, Operation::Change, key, found)?;
+            let before = self.prepare_to_lift_usages(found, &object, &request.changes)?;
             let after =
-                template::modify(&object, request.changes.clone(), policy::caller_role(access.login))?;
-            attacks::check_attribute_change(self.relaxed_rules(), &object, &after)?;
+                template::modify(&before, request.changes.clone(), policy::caller_role(access.login))?;
+            for before in [&object, &before] {
+                attacks::check_attribute_change(self.relaxed_rules(), before, &after)?;
+            }
             self.refuse_trust_without_request(access, Some(&object), &after)?;
             object = after;
             audit_entries.extend(build_change_audit_entries(&object, &request.changes));
@@ -393,6 +396,7 @@ impl Token {
         if plan.includes_related_objects {
             others.extend(self.find_related_objects(access, others.iter().chain([&found]))?);
         }
+        let is_only_current = request.changes_usages() && self.is_only_current_version(access, &found)?;
         let written = self.write(&*self.store()?, request.durability(access.session), |change| {
             check_login_valid(change, login)?;
             self.apply_trust_rules(change, login, &found, &object, &request.changes)?;
@@ -408,6 +412,9 @@ impl Token {
             let was_unreadable = restrictions::is_unreadable(change, &found)?;
             let access_changes = compute_access_changes(change, id, request.sharing_changes)?;
             record_restrictions(change, &found, request, &access_changes, plan)?;
+            if request.changes_usages() {
+                usages::record_changes(change, &found, &request.changes, is_only_current)?;
+            }
             for audit_entry in audit_entries {
                 change.audit(
                     access.login,

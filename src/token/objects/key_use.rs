@@ -171,6 +171,11 @@ fn check_validity_dates(key: &Key, usage: u64) -> Result<()> {
 fn add_error_reason(error: Error, key: &Key, key_use: &KeyUse<'_>) -> Error {
     let (id, name) = (key.id(), key_use.mechanism.name);
     match error.code() {
+        Code::KeyFunctionNotPermitted if key.flag(key_use.usage) => error.because(format_args!(
+            "the owner of key {id} has turned {} off; if a host of an earlier release has turned it on again, repeat that \
+             here",
+            attribute_label(key_use.usage)
+        )),
         Code::KeyFunctionNotPermitted if version::is_retired(key.object()) => {
             error.because(format_args!("a newer version has replaced key {id}"))
         }

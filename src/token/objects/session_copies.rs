@@ -39,8 +39,9 @@ impl Token {
             note.detail("attributes", format_attribute_names(&changes)),
             &changes,
         );
-        let mut copy = template::copy(key.object(), changes, policy::caller_role(access.login))?;
-        attacks::check_attribute_change(self.relaxed_rules(), key.object(), &copy)?;
+        let source = self.remove_withdrawn_usages(key.object())?;
+        let mut copy = template::copy(&source, changes, policy::caller_role(access.login))?;
+        attacks::check_attribute_change(self.relaxed_rules(), &source, &copy)?;
         if copy.is_token() {
             trusted::link_copy_to_trust(&key, &mut copy)?;
         }

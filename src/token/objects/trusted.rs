@@ -167,7 +167,8 @@ fn extends_trust(login: Option<&Arc<Login>>, before: Option<&Object>, after: &Ob
     if after.class() == CKO_TRUST {
         return after.is_token() && !after.is_private() && grants_trust(after);
     }
-    let is_new = |kind: &AttributeType| after.flag(*kind) && before.is_none_or(|before| !before.flag(*kind));
+    let is_new =
+        |kind: &AttributeType| after.has_usage(*kind) && before.is_none_or(|before| !before.has_usage(*kind));
     after.flag(CKA_TRUSTED) && (is_new(&CKA_TRUSTED) || attribute::USAGES.iter().any(is_new))
 }
 

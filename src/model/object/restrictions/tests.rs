@@ -273,3 +273,23 @@ fn only_the_newest_versions_are_listed_and_an_activation_is_final() {
     assert!(record.listed_versions().eq((9..=40).map(|number| version(number, true))));
     assert!(!record.changed_since(&Restrictions::default()));
 }
+
+#[test]
+fn every_attribute_that_an_owner_can_change_is_a_restriction_or_harmless() {
+    use crate::object::attribute::{CKA_NSS_DB, KNOWN_ATTRIBUTES, USAGES};
+    use crate::object::rules::{AttributeRules, MAY_BE_SET_TO_EMPTY, MODIFIABLE, OFFICER_ONLY};
+    // These name or describe a key. No right depends on them.
+    const HARMLESS: [AttributeType; 5] = [CKA_LABEL, CKA_ID, CKA_SUBJECT, CKA_NSS_DB, CKA_CHECK_VALUE];
+    let tables = [CKO_PRIVATE_KEY, CKO_SECRET_KEY].into_iter().flat_map(|class| {
+        (0..0x100).filter_map(move |key_type| AttributeRules::new(class, Some(key_type)).ok())
+    });
+    let changeable: BTreeSet<_> = tables
+        .flat_map(|table| table.iter())
+        .filter(|rule| rule.has(MODIFIABLE | MAY_BE_SET_TO_EMPTY) && !rule.has(OFFICER_ONLY))
+        .map(|rule| rule.kind)
+        .collect();
+    assert!(RESTRICTION_RULES.iter().all(|rule| changeable.contains(&rule.kind)));
+    for (kind, name, _) in KNOWN_ATTRIBUTES.iter().filter(|(kind, ..)| changeable.contains(kind)) {
+        assert!(is_restriction(*kind) || USAGES.contains(kind) || HARMLESS.contains(kind), "{name}");
+    }
+}

@@ -178,6 +178,9 @@ impl AttributeRules {
         if rule.has(SECRET_MATERIAL) {
             return Ok(Cow::Owned(material::reveal(object, kind)?.unwrap_or_else(|| rule.default_value())));
         }
+        if object.withdrawn & rule.bit != 0 {
+            return Ok(Cow::Borrowed(&Value::Bool(false)));
+        }
         let default_value = || match kind {
             CKA_CHECK_VALUE => check_value::default_check_value(object),
             CKA_UNIQUE_ID => Value::Bytes(object.unique_id().into_owned()),

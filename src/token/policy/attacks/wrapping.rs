@@ -56,9 +56,11 @@ pub(crate) fn check_wrap_allowed(
     if wrapped.flag(CKA_WRAP_WITH_TRUSTED) && !by.flag(CKA_TRUSTED) {
         return Err(Error::KeyNotWrappable);
     }
-    if get_template_attribute(wrapping, CKA_WRAP_TEMPLATE)
-        .is_some_and(|template| !search::matches(wrapped.object(), template))
-    {
+    // A withdrawn usage reads as false, although the key may have had it when it was last changed. Both views must match.
+    let matches = |template| {
+        search::matches(wrapped.object(), template) && search::matches(&wrapped.object().unmasked(), template)
+    };
+    if !get_template_attribute(wrapping, CKA_WRAP_TEMPLATE).is_none_or(matches) {
         return Err(Error::KeyHandleInvalid);
     }
     if !wrapped.flag(CKA_SENSITIVE) {
