@@ -12,7 +12,7 @@ use super::export::{read_search_terms, read_wrapped_keys};
 use super::search::select_record_with_row_id;
 use super::verified_digest::VerifiedDigest;
 use super::{
-    HEADER_COLUMNS, Id, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, RowId, Store, digest,
+    HEADER_COLUMNS, Id, ReadRecords, RecordHeader, RecordKind, RecordRow, RowId, Store, digest,
     read_header_from_row,
 };
 use rusqlite::{Connection, params};
@@ -91,11 +91,6 @@ impl Store {
             Ok(())
         })?;
         Ok(rows)
-    }
-
-    /// Returns the hash under which `term` is stored in the index of the user `scope`.
-    pub fn index_entry(&self, scope: Id, term: &IndexTerm) -> IndexEntry {
-        self.keys.index_entry(scope, term)
     }
 
     /// Returns up to `limit` object ids in ascending order, starting after the id `after`.

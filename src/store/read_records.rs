@@ -115,10 +115,15 @@ pub trait ReadRecords: RecordSource {
         Ok(has && self.load(RecordKind::Object, object)?.is_some())
     }
 
+    /// Returns the hash under which `term` is stored in the index of the user `scope`.
+    fn index_entry(&self, scope: Id, term: &IndexTerm) -> crate::IndexEntry {
+        self.keys().index_entry(scope, term)
+    }
+
     /// Returns whether an already loaded record is indexed under a search term for the user `scope`. The record may
     /// come from another file of the same token.
     fn row_has_term(&self, row: &RecordRow, scope: Id, term: &IndexTerm) -> bool {
-        row.terms.contains(&self.keys().index_entry(scope, term))
+        row.terms.contains(&self.index_entry(scope, term))
     }
 
     /// Returns the users who have an object's data key, sorted by id.

@@ -16,10 +16,9 @@
 use crate::Login;
 use crate::accounts::reconciliation::merge_discarded_version;
 use crate::objects::restrictions::{AllRestrictions, restored_marker_term};
-use crate::objects::{closed, trusted};
+use crate::objects::{closed, restrictions, trusted};
 use crate::records::class::RecordClass;
 use crate::records::marks::Mark;
-use crate::records::object::is_version_of;
 use crate::records::resets::ShareholderStatus;
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::{ReadUsers, User};
@@ -134,7 +133,7 @@ impl<'a> RecordImporter<'a> {
             from_backup,
             reset_keys,
             can_decrypt: BTreeMap::new(),
-            restrictions: AllRestrictions::load(change)?,
+            restrictions: AllRestrictions::new(restrictions::load_all(change)?),
         })
     }
 
@@ -269,7 +268,7 @@ impl<'a> RecordImporter<'a> {
         change: &WriteTransaction<'_>,
         row: &RecordRow,
     ) -> Option<&Restrictions> {
-        self.restrictions.find(|first| is_version_of(change, row, first))
+        self.restrictions.find(change, row).map(|(_, restrictions)| restrictions)
     }
 
     /// Returns whether the owner revoked a user's access to this key.

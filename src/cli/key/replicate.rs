@@ -12,7 +12,7 @@ use strongroom_model::object::attribute::{CKA_STRONGROOM_RETIRED, Value};
 use strongroom_model::token::{Handle, Role};
 use strongroom_operations::key::find::{KEY_CLASSES, find_by_name};
 use strongroom_token::ImportOutcome;
-use strongroom_token::cluster::replicate::{RelatedObject, RelatedObjectOutcome};
+use strongroom_token::cluster::replicate::{RelatedObject, RelatedObjectOutcome, Replication};
 
 /// The destination of a key, and which of its versions to copy.
 #[derive(clap::Args)]
@@ -98,7 +98,7 @@ pub(crate) fn key(
     let clone_login = to.log_in(context, &other, &local_login)?;
     let failed = map_replication_error(key);
     let by_id = parse_id(key).filter(|_| local_login.login.role == Role::Officer);
-    let (results, ids, labels) = if let Some(id) = by_id {
+    let (replication, ids, labels) = if let Some(id) = by_id {
         let ids = match only {
             true => vec![id],
             false => token.list_key_version_ids(local_login.access(), id).map_err(&failed)?,
@@ -123,10 +123,13 @@ pub(crate) fn key(
             labels,
         )
     };
+    let Replication { outcomes: results, restricted } = replication;
+    let restricted = ids.iter().zip(&labels).filter(|(id, _)| restricted.contains(id));
+    let restricted: Vec<_> = restricted.map(|(_, label)| label).collect();
     let is_there = |(_, result): &(Id, &ImportOutcome)| {
         matches!(result, ImportOutcome::Imported | ImportOutcome::Unchanged)
     };
-    let replicated: Vec<Id> = ids.into_iter().zip(&results).filter(is_there).map(|(id, _)| id).collect();
+    let replicated: Vec<Id> = ids.iter().copied().zip(&results).filter(is_there).map(|(id, _)| id).collect();
     let related_objects = token.replicate_related_objects(
         local_login.access(),
         &replicated,
@@ -142,21 +145,28 @@ pub(crate) fn key(
     let kept = [of(ImportOutcome::LocalIsNewer), of(ImportOutcome::Destroyed)].concat();
     let now = join_names_with_verb(&done, ["is", "are"]) + " there now";
     let before = join_names_with_verb(&same, ["was", "were"]) + " there already";
-    let mut sentence = match (done.is_empty(), same.is_empty()) {
-        (true, _) => before + ", unchanged.",
-        (_, true) => now + ".",
-        _ => format!("{now}; {before}."),
+    let mut lines = match (done.is_empty(), same.is_empty()) {
+        (true, true) => Vec::new(),
+        (true, false) if restricted.is_empty() => vec![before + ", unchanged."],
+        (true, false) => vec![before + "."],
+        (false, true) => vec![now + "."],
+        (false, false) => vec![format!("{now}; {before}.")],
     };
     if !kept.is_empty() {
-        sentence += &format!(
-            "\n{} more recently at the clone, and not overwritten.",
-            join_names_with_verb(&kept, ["was changed", "were changed"])
-        );
+        let changed = join_names_with_verb(&kept, ["was changed", "were changed"]);
+        lines.push(format!("{changed} more recently at the clone, and not overwritten."));
+    }
+    if !restricted.is_empty() {
+        let has = join_names_with_verb(&restricted, ["has", "have"]);
+        lines.push(format!(
+            "{has} new restrictions there now, such as a suspension, a date or a revoked share."
+        ));
     }
     let data = json!({
         "key": key, "replicated": done.len(), "same": same.len(), "newer": kept.len(), "versions": labels,
+        "restricted": restricted.len(),
     });
-    let output = Output::message(sentence, data);
+    let output = Output::message(lines.join("\n"), data);
     let related_objects = match related_objects {
         Ok(related_objects) => related_objects,
         Err(error) => return Err(explain_related_error(key, error).with_output(output)),

@@ -28,6 +28,7 @@ mod tests;
 mod usages;
 
 pub use history::ListedVersion;
+pub use imports::MergeAuthority;
 pub use legacy_attributes::{apply_restriction_changes, has_reversible_restriction};
 
 use super::attribute::{
@@ -170,6 +171,10 @@ impl ActiveVersionRecord {
             version: *version,
             ended_below: u64::from_be_bytes(ended_below.try_into().ok()?),
         })
+    }
+
+    fn encode(self) -> Vec<u8> {
+        [&self.number.to_be_bytes()[..], &self.version, &self.ended_below.to_be_bytes()].concat()
     }
 
     /// Resolves a conflict between two rotations. The higher version number becomes active, then the greater ID. A
@@ -406,7 +411,7 @@ impl Restrictions {
     }
 
     fn set_active_record(&mut self, writer: StatementAuthor, number: u64, version: RawId, ended_below: u64) {
-        let value = [&number.to_be_bytes()[..], &version, &ended_below.to_be_bytes()].concat();
+        let value = ActiveVersionRecord { number, version, ended_below }.encode();
         self.set_for_all_versions(writer, CKA_STRONGROOM_VERSION, WILDCARD_ID, &value);
     }
 
@@ -535,24 +540,6 @@ impl Restrictions {
             || self.is_marked_retired(id) && !version::is_retired(object)
         {
             *object = version::retire(object);
-        }
-    }
-
-    /// Merges another host's restrictions into these.
-    pub fn merge(&mut self, other: &Restrictions) {
-        let new = |one: &RestrictionStatement, to: &Restrictions| {
-            to.version_vector.get(&one.author).is_none_or(|known| one.number > *known)
-        };
-        let kept_local =
-            self.statements.iter().filter(|one| other.statements.contains(one) || new(one, other));
-        let new_remote =
-            other.statements.iter().filter(|one| !self.statements.contains(one) && new(one, self));
-        let mut all: Vec<_> = kept_local.chain(new_remote).cloned().collect();
-        all.sort_unstable();
-        self.statements = all;
-        for (author, number) in &other.version_vector {
-            let version_vector = self.version_vector.entry(*author).or_default();
-            *version_vector = (*version_vector).max(*number);
         }
     }
 }

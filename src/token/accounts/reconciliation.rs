@@ -46,6 +46,7 @@ use strongroom_crypto::Hash;
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Object;
+use strongroom_model::object::restrictions::MergeAuthority;
 use strongroom_model::token::Role;
 use strongroom_store::{
     BodyKey, OutboxPriority, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
@@ -144,7 +145,7 @@ pub fn merge_discarded_version(change: &mut WriteTransaction<'_>, discarded: &Re
         return Ok(());
     }
     if RecordClass::of(&other) == RecordClass::Restrictions {
-        return if restrictions::merge(change, discarded)? {
+        return if restrictions::absorb(change, [discarded], MergeAuthority::MayLift)? {
             change.add_to_outbox(other.id, OutboxPriority::Urgent)
         } else {
             Ok(())

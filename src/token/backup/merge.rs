@@ -30,6 +30,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::Act;
+use strongroom_model::object::restrictions::MergeAuthority;
 use strongroom_model::token::Role;
 use strongroom_store::{
     ExportedRow, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
@@ -141,7 +142,10 @@ impl<'a> MergePlan<'a> {
     /// Restrictions follow their key. Where a clone's changes to it are skipped, they would retire it in favour of a
     /// version that the cluster lacks.
     fn process_restrictions(&mut self, row: &RecordRow) -> Result<()> {
-        let Some(series) = restrictions::find_changed_key(self.store, row)? else { return Ok(()) };
+        let Some(series) = restrictions::find_changed_key(self.store, row, MergeAuthority::MayNotLift)?
+        else {
+            return Ok(());
+        };
         let is_foreign = !self.members.contains(&row.record.header.author)
             && !load_version_headers(self.store, &self.index_scopes, series)?.is_empty();
         if is_foreign && !self.include_unknown {
@@ -368,7 +372,7 @@ impl MergeWriter<'_> {
     ) -> Result<bool> {
         let (class, id) = (RecordClass::of(&row.record.header), row.record.header.id);
         if class == RecordClass::Restrictions {
-            return restrictions::merge_stricter(change, row);
+            return restrictions::absorb(change, [row], MergeAuthority::MayNotLift);
         }
         let local = change.full_record(id)?;
         if class == RecordClass::Registry {

@@ -31,6 +31,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_model::object::restrictions::MergeAuthority;
 use strongroom_model::token::Role;
 use strongroom_store::{
     BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction,
@@ -159,7 +160,8 @@ impl Token {
             let survivors = restore.capture(change)?;
             let removed = if present { remove_user_objects(change, id)? } else { Vec::new() };
             let UserRecords { restriction_rows, objects, .. } = &user_records;
-            restrictions::merge_for_keys(change, restriction_rows, objects.iter(), restrictions::merge)?;
+            let restricted = restrictions::select_for_keys(change, restriction_rows, objects)?;
+            restrictions::absorb(change, restricted.iter().map(|(_, row)| *row), MergeAuthority::MayLift)?;
             let origin = ImportSource::Backup(&user_records.contents.accounts);
             let mut importer = RecordImporter::new(change, officer, origin)?;
             if let ImportOutcome::Rejected(_) = importer.import(change, row, true)? {

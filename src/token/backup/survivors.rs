@@ -27,6 +27,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::object::Value;
+use strongroom_model::object::restrictions::MergeAuthority;
 use strongroom_store::{ReadRecords, RecordKind, RecordRow, WriteTransaction};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -168,7 +169,7 @@ fn key_restrictions<'a>(
     Ok(Box::new(move |change, is_restored, outcome| {
         if let Some(rows) = overwritten {
             keys.load_backup_restrictions(change, &restrictions::load_restrictions_rows(change)?)?;
-            rows.iter().try_for_each(|row| restrictions::merge(change, row).map(drop))?;
+            restrictions::absorb(change, &rows, MergeAuthority::MayLift)?;
         }
         let changed = keys.record_active_versions(change, is_restored, outcome)?;
         if restore.path != Whole {

@@ -3,6 +3,7 @@
 mod auditors;
 mod creation;
 mod damage;
+mod deliveries;
 mod keys;
 mod merges;
 mod officers;
@@ -11,6 +12,7 @@ mod resets;
 mod restores;
 mod schedules;
 mod second_factors;
+mod site;
 mod undecodable_records;
 mod unreadable_restrictions;
 mod usages;

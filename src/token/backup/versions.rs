@@ -24,6 +24,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::Act;
+use strongroom_model::object::restrictions::MergeAuthority;
 use strongroom_store::{
     BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, WriteTransaction,
 };
@@ -209,12 +210,7 @@ impl KeyRestore<'_> {
         let changed = self.load_changed_versions(change, active_versions.would_change(self.series, &ids))?;
         token.require_restore_approval(change, officer, act, present, &in_backup, changed)?;
         let survivors = restore.capture(change)?;
-        restrictions::merge_for_keys(
-            change,
-            &self.restriction_rows,
-            self.rows.iter(),
-            restrictions::merge_stricter,
-        )?;
+        restrictions::absorb(change, self.restrictions_row(), MergeAuthority::MayNotLift)?;
         let origin = ImportSource::Backup(&self.contents.accounts);
         let mut importer = RecordImporter::new(change, officer, origin)?;
         let decryptability = match owner {
@@ -262,14 +258,19 @@ impl KeyRestore<'_> {
 
     /// Returns the key's present versions, if the restore changes the active one or brings new restrictions.
     fn load_changed_versions(&self, change: &WriteTransaction<'_>, rotates: bool) -> Result<Vec<RecordRow>> {
-        let id = restrictions_record_id(self.series);
-        let row = self.restriction_rows.iter().find(|row| row.record.header.id == id);
-        let restricts = row.map_or(Ok(None), |row| restrictions::find_changed_key(change, row))?.is_some();
+        let find_changed = |row| restrictions::find_changed_key(change, row, MergeAuthority::MayNotLift);
+        let restricts = self.restrictions_row().map_or(Ok(None), find_changed)?.is_some();
         if !rotates && !restricts {
             return Ok(Vec::new());
         }
         let headers = load_version_headers(change, &list_index_scopes(change)?, self.series)?;
         headers.iter().filter_map(|header| change.full_record(header.id).transpose()).collect()
+    }
+
+    /// Returns the key's restrictions record in the backup.
+    fn restrictions_row(&self) -> Option<&RecordRow> {
+        let id = restrictions_record_id(self.series);
+        self.restriction_rows.iter().find(|row| row.record.header.id == id)
     }
 
     fn selected_rows(&self) -> impl Iterator<Item = &RecordRow> {

@@ -6,8 +6,9 @@
 //! users must exist at the destination. If a password change gave a user different keys at the destination, the
 //! object's data key is rewrapped for those keys. Conflicts are resolved by `store::merge`, as in replication between
 //! hosts: nothing newer is overwritten. An object destroyed in a destination cluster stays destroyed; a standalone
-//! token keeps no tombstones.
+//! token keeps no tombstones. A key's new restrictions arrive even if none of its records is copied.
 
+mod delivery;
 mod related_objects;
 mod users;
 
@@ -19,7 +20,7 @@ use crate::audit_log::WriteAuditLog;
 use crate::objects::rotation::undecrypted::{find_first_version_id, is_retired};
 use crate::objects::{closed, restrictions, trusted};
 use crate::policy::{self, Operation};
-use crate::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
+use crate::record_import::{ImportOutcome, reason_to_skip};
 use crate::records::class::RecordClass;
 use crate::records::login::{check_login_valid, open_data_key};
 use crate::records::object::{record_owner, series_term};
@@ -46,7 +47,7 @@ impl ImportOutcome {
     fn to_error(self) -> Option<Error> {
         match self {
             ImportOutcome::LocalIsNewer => Some(build_prohibited_error(
-                "the destination token has a newer version of this record, which is kept",
+                "the destination token has a newer version of this record, which is kept: repeat your change there",
             )),
             ImportOutcome::Destroyed => Some(build_prohibited_error(
                 "the record was destroyed at the destination, and replication does not recreate it: to restore it \
@@ -96,6 +97,15 @@ struct PreparedCopy {
     result: ImportOutcome,
 }
 
+/// What a replication has done.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Replication {
+    /// One for each object, in the order of the request.
+    pub outcomes: Vec<ImportOutcome>,
+    /// If nothing was copied: the keys that have new restrictions at the destination.
+    pub restricted: Vec<Id>,
+}
+
 impl Token {
     /// Copies the keys with these handles to another token. See [`Token::replicate_records`] for the rules.
     pub fn replicate(
@@ -104,7 +114,7 @@ impl Token {
         handles: &[Handle],
         to: &Token,
         destination: Access<'_>,
-    ) -> Result<Vec<ImportOutcome>> {
+    ) -> Result<Replication> {
         let id = |handle: &Handle| {
             let (found, _) = self.resolve_and_authorize(access, Operation::Replicate, *handle)?;
             let found =
@@ -147,64 +157,34 @@ impl Token {
     /// * the owner or a grantee is missing at the destination, or has different keys there and the caller cannot
     ///   decrypt the object for them;
     /// * the destination would keep a version pending whose predecessor the copy retires;
-    /// * nothing was copied because the object is newer or destroyed at the destination.
+    /// * nothing was copied because the object is newer or destroyed at the destination, and no restriction was new there.
     pub fn replicate_records(
         &self,
         access: Access<'_>,
         ids: &[Id],
         to: &Token,
         destination: Access<'_>,
-    ) -> Result<Vec<ImportOutcome>> {
+    ) -> Result<Replication> {
         let transfer = self.begin_transfer(access, to, destination)?;
         let copies = ids
             .iter()
             .map(|id| self.prepare_copy(&transfer, access, destination, *id))
             .collect::<Result<Vec<_>>>()?;
-        let new: Vec<_> = copies.iter().filter(|copied| copied.result == ImportOutcome::Imported).collect();
-        if new.is_empty()
-            && let Some(refusal) = copies.iter().find_map(|copied| copied.result.to_error())
-        {
-            return Err(refusal);
+        let outcomes: Vec<_> = copies.iter().map(|copy| copy.result).collect();
+        let restriction_rows = restrictions::load_restrictions_rows(&*transfer.source.store)?;
+        let delivery = transfer.plan_delivery(&copies, &restriction_rows)?;
+        if delivery.copied.is_empty() && delivery.restricted.is_empty() {
+            let refusal = outcomes.iter().find_map(|outcome| outcome.to_error());
+            return refusal.map_or(Ok(Replication { outcomes, ..Replication::default() }), Err);
         }
-        if !new.is_empty() {
-            for kept in copies.iter().filter(|copied| copied.result == ImportOutcome::LocalIsNewer) {
-                transfer.check_no_activation_is_lost(kept.row.record.header.id)?;
-            }
-            let note = |event, copied: &PreparedCopy| {
-                PendingAuditEntry::of(event).object(copied.row.record.header.id)
-            };
-            let origin = self.audit_origin_name(&transfer.source.store)?;
-            to.migrate_audit_log()?;
-            let restriction_rows = restrictions::load_restrictions_rows(&*transfer.source.store)?;
-            let users = new.iter().flat_map(|copied| &copied.grantees);
-            let users = users.map(|user| (user.header.id, user.clone())).collect();
-            self.audit_export(&transfer, ids, new.iter().map(|copied| note(Event::ReplicatedOut, copied)))?;
-            to.write(&transfer.destination.store, WriteDurability::AsConfigured, |change| {
-                check_login_valid(change, transfer.destination.login)?;
-                let is_owner = transfer.destination.login.role == Role::User;
-                let merge = if is_owner { restrictions::merge } else { restrictions::merge_stricter };
-                let keys = copies.iter().map(|copied| &copied.row);
-                restrictions::merge_for_keys(change, &restriction_rows, keys, merge)?;
-                let mut importer =
-                    RecordImporter::new(change, transfer.destination.login, ImportSource::Clone(&users, None))?;
-                for copied in &new {
-                    if let ImportOutcome::Rejected(_) = importer.import(change, &copied.row, false)? {
-                        return Err(build_prohibited_error(
-                            "a user with access to the key was changed at the destination in the meantime: try \
-                             again",
-                        ));
-                    }
-                    if copied.is_distrusted {
-                        let header = copied.row.record.header;
-                        trusted::withdraw_trust(change, header.id, header.owner)?;
-                    }
-                    let import_note = note(Event::ReplicatedIn, copied).detail("from", &origin);
-                    change.audit(Some(transfer.destination.login), import_note)?;
-                }
-                Ok(())
-            })?;
-        }
-        Ok(copies.iter().map(|copied| copied.result).collect())
+        let origin = self.audit_origin_name(&transfer.source.store)?;
+        to.migrate_audit_log()?;
+        self.audit_export(&transfer, ids, delivery.audit_entries(Event::ReplicatedOut))?;
+        to.write(&transfer.destination.store, WriteDurability::AsConfigured, |change| {
+            delivery.store(change, transfer.destination.login, &origin)
+        })?;
+        to.lock_handles_for_change().invalidate_restrictions();
+        Ok(Replication { outcomes, restricted: delivery.restricted })
     }
 
     /// Checks that the caller may copy an object, and converts it to the form stored at the destination.

@@ -11,10 +11,16 @@
 //! Older builds replicate these records, but enforce only the key's attributes. A stricter attribute written by such a
 //! build overrides the record: see [`reconciled_marker_term`].
 
+mod foreign;
+mod lookup;
+
+pub(crate) use foreign::{absorb, find_changed_key, select_for_keys};
+pub(crate) use lookup::AllRestrictions;
+
 use crate::records::class::{RecordClass, restrictions_record_id};
 use crate::records::host;
 use crate::records::object::{
-    DecryptedObject, is_version_of, list_index_scopes, load_version_headers, owner_of, record_owner,
+    DecryptedObject, list_index_scopes, load_version_headers, owner_of, record_owner,
 };
 use crate::{Login, Token};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -280,46 +286,6 @@ pub(crate) fn without_revoked_users(
     Ok(users.into_iter().filter(|user| !is_revoked(user)).collect())
 }
 
-/// Merges another copy of a restrictions record into the local one: a copy that lost a conflict, or one from another
-/// host or a backup. Returns whether the local record changed.
-pub(crate) fn merge(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Result<bool> {
-    let id = other.record.header.id;
-    let incoming = RestrictionsRecord::decrypt(change, &other.record)?;
-    let Some((header, local)) = RestrictionsRecord::load(change, id)? else {
-        change.apply_remote(other)?;
-        return Ok(true);
-    };
-    let mut merged = local.clone();
-    merged.restrictions.merge(&incoming.restrictions);
-    if merged == local {
-        return Ok(false);
-    }
-    merged.save(change, Some(header))?;
-    Ok(true)
-}
-
-/// Like [`merge`], but lifts nothing. An officer can reset the owner's password in a copy of the token, and lift
-/// restrictions there.
-pub(crate) fn merge_stricter(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Result<bool> {
-    let before = RestrictionsRecord::load(change, other.record.header.id)?;
-    let is_changed = merge(change, other)?;
-    if let Some((_, before)) = before.filter(|_| is_changed) {
-        update(change, before.series, |merged, author| {
-            merged.undo_relaxations(author, &before.restrictions)
-        })?;
-    }
-    Ok(is_changed)
-}
-
-/// Returns the id of the key's first version, if merging this record would change its restrictions.
-pub(crate) fn find_changed_key(records: &impl ReadRecords, other: &RecordRow) -> Result<Option<Id>> {
-    let RestrictionsRecord { series, restrictions } = RestrictionsRecord::decrypt(records, &other.record)?;
-    let local = load_for_series(records, series)?.unwrap_or_default();
-    let mut merged = local.clone();
-    merged.merge(&restrictions);
-    Ok((merged != local).then_some(series))
-}
-
 /// Returns the id of the version that the last rotation activated, if one is recorded. `series` is the id of the key's
 /// first version.
 pub(crate) fn active_version(records: &impl ReadRecords, series: Id) -> Result<Option<Id>> {
@@ -406,42 +372,6 @@ pub(crate) fn decrypt_restrictions_by_key(
             RestrictionsRecord::decrypt(records, &row.record).map(|entry| (entry.series, entry.restrictions))
         })
         .collect()
-}
-
-/// Merges into this token the restrictions records in `others` that apply to any of `keys`, with [`merge`] or
-/// [`merge_stricter`].
-pub(crate) fn merge_for_keys<'a>(
-    change: &mut WriteTransaction<'_>,
-    others: &[RecordRow],
-    keys: impl Iterator<Item = &'a RecordRow> + Clone,
-    merge: fn(&mut WriteTransaction<'_>, &RecordRow) -> Result<bool>,
-) -> Result<()> {
-    for other in others {
-        let first = RestrictionsRecord::decrypt(change, &other.record)?.series;
-        if keys.clone().any(|key| is_version_of(change, key, first)) {
-            merge(change, other)?;
-        }
-    }
-    Ok(())
-}
-
-/// The restrictions of all keys. This is for officers, who cannot decrypt a key but can match it by its index terms.
-pub(crate) struct AllRestrictions(Vec<RestrictionsRecord>);
-
-impl AllRestrictions {
-    pub(crate) fn load(change: &WriteTransaction<'_>) -> Result<AllRestrictions> {
-        let mut all = Vec::new();
-        for header in change.find(RecordKind::Object, &[RecordClass::Restrictions.reserved_owner()], &[])? {
-            all.extend(RestrictionsRecord::load(change, header.id)?.map(|(_, entry)| entry));
-        }
-        Ok(AllRestrictions(all))
-    }
-
-    /// Returns a key's restrictions, or `None` if it has none. `is_series` receives the id of a key's first version,
-    /// and returns whether that is the wanted key.
-    pub(crate) fn find(&self, is_series: impl Fn(Id) -> bool) -> Option<&Restrictions> {
-        self.0.iter().find(|entry| is_series(entry.series)).map(|entry| &entry.restrictions)
-    }
 }
 
 impl Token {

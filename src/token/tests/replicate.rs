@@ -65,8 +65,8 @@ impl TokenAndClone {
 }
 
 /// Extracts the outcome of a copy that was requested for a single object.
-fn first_import_outcome(results: Result<Vec<ImportOutcome>>) -> Result<ImportOutcome> {
-    results.map(|results| results[0])
+fn first_import_outcome(results: Result<crate::cluster::replicate::Replication>) -> Result<ImportOutcome> {
+    results.map(|results| results.outcomes[0])
 }
 
 fn log_in_officer(token: &Token) -> Arc<Login> {

@@ -181,8 +181,8 @@ proptest! {
         }
         let [before, backup] = hosts;
         let merged = merge_and_assert_commutative(&before, &backup);
-        let mut after = merged.clone();
-        after.undo_relaxations(author(0), &before);
+        let mut after = before.clone();
+        after.absorb(author(0), &backup, VERSION_IDS[0], MergeAuthority::MayNotLift);
         prop_assert_eq!(&merge_and_assert_commutative(&after, &backup), &after);
         for (number, id) in (1..).zip(VERSION_IDS) {
             let states = [&before, &merged, &after];
@@ -292,4 +292,20 @@ fn every_attribute_that_an_owner_can_change_is_a_restriction_or_harmless() {
     for (kind, name, _) in KNOWN_ATTRIBUTES.iter().filter(|(kind, ..)| changeable.contains(kind)) {
         assert!(is_restriction(*kind) || USAGES.contains(kind) || HARMLESS.contains(kind), "{name}");
     }
+}
+
+#[test]
+fn a_restriction_of_an_early_release_arrives_alone_without_denying_its_authors_other_statements() {
+    let mut source = Restrictions::default();
+    source.finish_rotation(author(1), ActiveVersion { number: 2, id: VERSION_IDS[1] });
+    source.record_changes(author(1), &suspension_template(true), None);
+    for statement in &mut source.statements {
+        statement.author = [1; 16];
+        statement.number = if statement.subject.kind == CKA_STRONGROOM_SUSPENDED { 2 } else { 1 };
+    }
+    source.version_vector = [([1; 16], 2)].into();
+    let mut clone = Restrictions::default();
+    clone.absorb(author(2), &source, VERSION_IDS[0], MergeAuthority::MayOnlyRestrict);
+    assert!(is_suspended(&clone, 1) && clone.active().is_none());
+    assert_eq!(merge_and_assert_commutative(&clone, &source).active(), source.active());
 }

@@ -421,7 +421,7 @@ fn restored_records_survive_later_cluster_key_rotation() {
     token.replicate(read_write_access(&alice), &[made], &clone, read_write_access(&there)).unwrap();
     assert_eq!(read_key_value(&clone, &there, "later"), TEST_KEY_VALUE);
     let again = token.replicate(read_write_access(&alice), &[made], &clone, read_write_access(&there));
-    assert_eq!(again, Ok(vec![crate::ImportOutcome::Unchanged]));
+    assert_eq!(again.unwrap().outcomes, [crate::ImportOutcome::Unchanged]);
     let (admin, clone_admin) = (log_in_officer(&token), log_in_officer(&clone));
     token.create_user(read_write_access(&admin), "carol", Role::User, b"pw-carol").unwrap();
     token

@@ -1,76 +1,10 @@
 //! Tests of usages that an owner has turned off: in copies, in new versions, beside the key rules, and when they are turned on
 //! again. `withdrawals` tries every usage against every restore.
 
+use super::site::Site;
 use super::*;
-use crate::KeyUse;
 use cryptoki_sys::*;
-use strongroom_model::mechanism::{self, Params};
-use strongroom_model::object::{AttributeType, Object, Template, Value};
-use strongroom_model::token::Handle;
-
-/// A token on which alice is logged in.
-struct Site {
-    token: Token,
-    alice: Arc<Login>,
-}
-
-impl Site {
-    fn of(token: Token) -> Site {
-        Site { alice: log_in_user(&token, "alice"), token }
-    }
-
-    fn with_key(fixture: &BackupFixture, key: Object) -> Site {
-        let site = Site::of(fixture.token_fixture.open_token());
-        insert_object(&site.token, site.access(), key).unwrap();
-        site
-    }
-
-    fn clone_into(&self, config: SlotConfig) -> Site {
-        let clone = Token::new(config);
-        clone.create_as_clone_of(&self.token, "there").unwrap();
-        Site::of(clone)
-    }
-
-    fn access(&self) -> Access<'_> {
-        read_write_access(&self.alice)
-    }
-
-    fn key(&self, label: &str) -> Handle {
-        self.token.find(self.access(), &label_template(label)).unwrap()[0]
-    }
-
-    fn set(&self, label: &str, usage: AttributeType, value: bool) -> Result<()> {
-        self.token.modify(self.access(), self.key(label), vec![(usage, Value::Bool(value))])
-    }
-
-    /// Also checks that the attribute and a search say the same.
-    fn can(&self, key: Handle, usage: AttributeType) -> bool {
-        let key_use = KeyUse::new(mechanism::find(CKM_AES_ECB).unwrap(), usage, &Params::None);
-        let works = self.token.key_for_use(self.access(), key, &key_use).is_ok();
-        assert_eq!(self.token.attributes(self.access(), key, &[usage]).unwrap(), [Ok(Value::Bool(works))]);
-        let found = self.token.find(self.access(), &vec![(usage, Value::Bool(true))]).unwrap();
-        assert_eq!(found.contains(&key), works);
-        works
-    }
-
-    fn copy(&self, label: &str, changes: Template) -> Result<Handle> {
-        let (copy, _) = self.token.copy(self.access(), self.key(label), changes)?;
-        insert_object(&self.token, self.access(), copy)
-    }
-
-    fn replicate_to(&self, other: &Site) {
-        let versions = self.token.key_version_handles(self.access(), self.key("k")).unwrap();
-        self.token.replicate(self.access(), &versions, &other.token, other.access()).unwrap();
-    }
-
-    /// Turns a usage off, and takes the key back to its revision from before that.
-    fn turn_off_and_roll_back(self, fixture: &BackupFixture, usage: AttributeType) -> Site {
-        let file = fixture.back_up(&self.token);
-        self.set("k", usage, false).unwrap();
-        fixture.restore(&self.token, &file, RestoreScope::Whole, true).unwrap();
-        Site::of(self.token)
-    }
-}
+use strongroom_model::object::Value;
 
 #[test]
 fn copies_and_new_versions_of_a_restored_key_lack_its_withdrawn_usage() {
@@ -100,7 +34,7 @@ fn a_session_copy_loses_a_usage_that_only_a_statement_takes_from_its_original() 
         there.copy("k", [label_template("copy"), vec![(CKA_TOKEN, Value::Bool(false))]].concat()).unwrap();
     let here = here.turn_off_and_roll_back(&fixture, CKA_DECRYPT);
     here.set("k", CKA_VERIFY, false).unwrap();
-    here.replicate_to(&there);
+    here.replicate_to(&there).unwrap();
     assert!(!there.can(copy, CKA_DECRYPT));
 }
 
@@ -130,7 +64,7 @@ fn two_sites_that_each_remove_a_data_usage_make_no_key_that_wraps_sensitive_keys
     let there = here.clone_into(config);
     there.set("k", CKA_DECRYPT, false).unwrap();
     (0..2).for_each(|_| here.set("k", CKA_ENCRYPT, false).unwrap());
-    here.replicate_to(&there);
+    here.replicate_to(&there).unwrap();
     assert!(!there.can(there.key("k"), CKA_ENCRYPT) && !there.can(there.key("k"), CKA_DECRYPT));
 
     let mut sensitive = make_aes_key("sensitive", true);
@@ -151,7 +85,7 @@ fn a_version_that_another_site_has_made_loses_the_usage_until_its_owner_turns_it
     let there = here.clone_into(config);
     here.set("k", CKA_DERIVE, false).unwrap();
     there.token.rotate_routinely(there.access(), there.key("k")).unwrap();
-    there.replicate_to(&here);
+    there.replicate_to(&here).unwrap();
     assert!(!here.can(here.key("k"), CKA_DERIVE) && !here.can(here.key("k.v1"), CKA_DERIVE));
     // The other site may have derived keys from its version.
     here.set("k", CKA_DERIVE, true).unwrap();
