@@ -5,12 +5,14 @@
 use crate::context::{Context, LocalLogin};
 use crate::identity::{password_from_file, pin_from_env, prompt_password};
 use crate::output::{CommandResult, Failure, Output, failure};
+use crate::rights::format_rights;
 use serde_json::json;
 use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_base::error::{Code, Error};
 use strongroom_model::config::Config;
 use strongroom_model::second_factor::SecondFactorStatus;
+use strongroom_token::rights::RegainedRight;
 use strongroom_token::{Access, ImportOutcome, Login, Token};
 
 const DESTINATION_PIN_VARIABLE: &str = "STRONGROOM_DESTINATION_PIN";
@@ -132,9 +134,15 @@ pub(crate) fn replicate_user(
         .replicate_user(officer.access(), name, &other, write_access(&destination_login))
         .map_err(map_replication_error(name))?;
     other.close();
-    let (sentence, done) = match replicated {
-        ImportOutcome::Imported => (format!("{name} was replicated, with the same password."), 1),
+    let (sentence, done) = match replicated.outcomes[..] {
+        [ImportOutcome::Imported] => (format!("{name} was replicated, with the same password."), 1),
         _ => (format!("{name} already exists on the destination token, and was not changed."), 0),
     };
-    Ok(Output::message(sentence, json!({ "username": name, "replicated": done })))
+    let output = Output::message(sentence, json!({ "username": name, "replicated": done }));
+    Ok(add_regained_rights(output, &replicated.regained))
+}
+
+pub(crate) fn add_regained_rights(output: Output, regained: &[RegainedRight]) -> Output {
+    let text = format_rights("The clone now grants these rights too:", regained);
+    text.into_iter().fold(output.with("regained", json!(regained)), Output::append_line)
 }

@@ -24,6 +24,7 @@ mod record_import;
 pub mod records;
 pub mod replica;
 mod resets;
+pub mod rights;
 mod seal;
 #[cfg(test)]
 mod tests;

@@ -7,6 +7,7 @@ use crate::backup::restore;
 use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure, format_timestamp, quoted, usage};
 use crate::progress::Progress;
+use crate::rights::format_rights;
 use crate::wording::format_count;
 use serde::Serialize;
 use serde_json::json;
@@ -251,8 +252,7 @@ fn build_full_restore_output(restored: RestoreOutcome, path: impl std::fmt::Disp
 /// count towards this limit.
 pub(super) const MAX_LISTED_OBJECTS: usize = 20;
 
-/// Builds the output after restoring a single user or key. The output lists any sharing and trust settings that were
-/// restored, because they may have been revoked since the backup.
+/// Builds the output after restoring a single user or key.
 fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path: &Path) -> Output {
     let RestoreOutcome { users, objects, skipped: left_out, merged, details: returned, notices, .. } =
         restored;
@@ -271,11 +271,7 @@ fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path:
             path.display()
         ),
     })];
-    let is_notable = |object: &&RestoredObject| {
-        object.trusted || object.suspended || object.in_place.is_some() || !object.shared_with.is_empty()
-    };
-    let descriptions = returned.objects.iter().filter(is_notable);
-    let descriptions: Vec<String> = descriptions.map(describe_object).collect();
+    let descriptions: Vec<String> = returned.objects.iter().filter_map(describe_unusable_object).collect();
     lines.extend(descriptions.iter().take(MAX_LISTED_OBJECTS).cloned().map(Hint::from));
     if descriptions.len() > MAX_LISTED_OBJECTS {
         lines.push(
@@ -333,16 +329,12 @@ fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path:
     restore::add_notice_fields(Output::message(Hint::from_lines(lines), data), notices)
 }
 
-fn describe_object(object: &RestoredObject) -> String {
-    let RestoredObject { id, owner, shared_with, trusted, suspended, in_place } = object;
-    let shared = match shared_with.is_empty() {
-        true => String::new(),
-        false => format!(", and {} may use it again", shared_with.join(", ")),
-    };
-    let trusted = if *trusted { "; an officer trusts it" } else { "" };
-    let suspended = if *suspended { "; it is suspended" } else { "" };
+/// Says why programs cannot use a restored object as they did, if that is so.
+fn describe_unusable_object(object: &RestoredObject) -> Option<String> {
+    let RestoredObject { id, owner, suspended, in_place, .. } = object;
+    let suspension = if *suspended { "; it is suspended" } else { "" };
     let inactive = if in_place.is_some() { "; it is not the active version" } else { "" };
-    format!("{id} belongs to {owner}{shared}{trusted}{suspended}{inactive}.")
+    (*suspended || in_place.is_some()).then(|| format!("{id} belongs to {owner}{suspension}{inactive}."))
 }
 
 fn merged(restored: RestoreOutcome) -> Output {
@@ -386,7 +378,7 @@ fn merged(restored: RestoreOutcome) -> Output {
         false => "\nNext: `strongroom cluster status`; all members should soon show the same digest.",
     };
     let data = json!({ "users": users, "objects": objects, "left_out": left_out, "merged": merged });
-    Output::message(sentence, data)
+    add_notice_fields(Output::message(sentence, data), &notices)
 }
 
 #[derive(Serialize)]
@@ -452,16 +444,17 @@ pub(super) fn add_restored_clients(
 }
 
 pub(crate) fn add_notice_fields(output: Output, notices: &RestoreNotices) -> Output {
-    let RestoreNotices { keys, dropped, locked, untrusted, unreadable, unlocked } = notices;
+    let RestoreNotices { keys, dropped, locked, untrusted, unreadable, unlocked, regained } = notices;
     let output = output.with("keys", json!(keys)).with("dropped", json!(dropped));
     let output = output.with("locked", json!(locked)).with("untrusted", json!(untrusted));
+    let output = output.with("regained", json!(regained));
     let rare = [("unreadable", unreadable), ("unlocked", unlocked)].into_iter();
     rare.filter(|(_, list)| !list.is_empty())
         .fold(output, |output, (name, list)| output.with(name, json!(list)))
 }
 
 pub(crate) fn format_notice_lines(notices: &RestoreNotices) -> Vec<Hint> {
-    let RestoreNotices { keys, dropped, locked, untrusted, unreadable, unlocked } = notices;
+    let RestoreNotices { keys, dropped, locked, untrusted, unreadable, unlocked, regained } = notices;
     // A key is unusable after the restore if it is suspended or has no active version. List all such keys, even if
     // there are more than `MAX_LISTED_OBJECTS`.
     let (unusable, working): (Vec<_>, Vec<_>) =
@@ -473,6 +466,7 @@ pub(crate) fn format_notice_lines(notices: &RestoreNotices) -> Vec<Hint> {
         lines
             .push(format!("{more} more keys have a different active version: --json lists them all.").into());
     }
+    lines.extend(format_rights("These rights return:", regained).map(Hint::from));
     if !dropped.is_empty() {
         lines.push(format!(
             "These objects were removed because they are not in the backup: {}. Only a later backup can restore \

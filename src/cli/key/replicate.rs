@@ -2,7 +2,7 @@
 
 use crate::context::{Context, LocalLogin};
 use crate::output::{CommandResult, Failure, Output, failure};
-use crate::replicate::{ReplicationDestination, map_replication_error, write_access};
+use crate::replicate::{ReplicationDestination, add_regained_rights, map_replication_error, write_access};
 use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID, CKO_CERTIFICATE};
 use serde_json::json;
 use strongroom_base::error::{Cause, Error, printable};
@@ -123,7 +123,7 @@ pub(crate) fn key(
             labels,
         )
     };
-    let Replication { outcomes: results, restricted } = replication;
+    let Replication { outcomes: results, restricted, mut regained } = replication;
     let restricted = ids.iter().zip(&labels).filter(|(id, _)| restricted.contains(id));
     let restricted: Vec<_> = restricted.map(|(_, label)| label).collect();
     let is_there = |(_, result): &(Id, &ImportOutcome)| {
@@ -169,10 +169,15 @@ pub(crate) fn key(
     let output = Output::message(lines.join("\n"), data);
     let related_objects = match related_objects {
         Ok(related_objects) => related_objects,
-        Err(error) => return Err(explain_related_error(key, error).with_output(output)),
+        Err(error) => {
+            return Err(explain_related_error(key, error).with_output(add_regained_rights(output, &regained)));
+        }
     };
     let output = output.with("related", related_objects.iter().map(related_object_to_json).collect());
-    Ok(related_objects.iter().filter_map(describe_related_object).fold(output, Output::append_line))
+    let output = related_objects.iter().filter_map(describe_related_object).fold(output, Output::append_line);
+    regained.extend(related_objects.into_iter().flat_map(|related| related.regained));
+    regained.sort_unstable();
+    Ok(add_regained_rights(output, &regained))
 }
 
 fn explain_related_error(key: &str, error: Error) -> Failure {

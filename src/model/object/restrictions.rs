@@ -22,6 +22,7 @@ mod encoding;
 mod history;
 mod imports;
 mod legacy_attributes;
+mod limits;
 mod owners;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ mod usages;
 pub use history::ListedVersion;
 pub use imports::MergeAuthority;
 pub use legacy_attributes::{apply_restriction_changes, has_reversible_restriction};
+pub use limits::{Limits, Relaxation};
 
 use super::attribute::{
     AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_SUSPENDED,

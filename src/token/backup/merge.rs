@@ -14,7 +14,6 @@ use super::restore::{MergeCounts, RestoreOutcome, build_restore_act, build_resto
 use super::survivors::{RestoreInputs, RestorePath};
 use super::two_person;
 use crate::audit::hash_line;
-use crate::audit_log::WriteAuditLog;
 use crate::backup::restore::BackupInput;
 use crate::objects::{closed, restrictions};
 use crate::policy::Operation;
@@ -23,6 +22,7 @@ use crate::records::class::RecordClass;
 use crate::records::login::check_login_valid;
 use crate::records::object::{is_version_of, list_index_scopes, load_version_headers};
 use crate::records::user::ReadUsers;
+use crate::rights::{RegainedRight, audit_with_rights};
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use std::collections::{BTreeSet, HashMap};
@@ -210,6 +210,8 @@ struct MergeWriter<'a> {
     members: BTreeSet<Id>,
     batch: Vec<RecordRow>,
     restored: RestoreOutcome,
+    /// The rights that the finished batches have brought back.
+    regained: Vec<RegainedRight>,
 }
 
 impl Token {
@@ -241,6 +243,7 @@ impl Token {
             deletions,
             members,
             batch: Vec::new(),
+            regained: Vec::new(),
             restored: RestoreOutcome { merged, skipped, ..RestoreOutcome::default() },
         };
         let second_pass =
@@ -261,6 +264,8 @@ impl Token {
         second_pass.check_unchanged(&contents)?;
         writer.write_batch(true)?;
         let mut restored = writer.restored;
+        restored.notices.regained = writer.regained;
+        restored.notices.regained.sort_unstable();
         for id in unreplicated {
             restored.merged.pending |= store.is_awaiting_replication(id)?;
         }
@@ -306,7 +311,7 @@ impl MergeWriter<'_> {
                 );
                 let origin = ImportSource::Backup(&self.restore.contents.accounts);
                 let mut importer = RecordImporter::new(change, self.officer, origin)?;
-                let (survivors, mut written) = (self.restore.capture(change)?, BTreeSet::new());
+                let (survivors, mut written) = (self.restore.capture(change, self.officer)?, BTreeSet::new());
                 for row in &batch {
                     if Self::write_record(change, &mut importer, row, &mut restored)? {
                         written.insert(row.record.header.id);
@@ -326,10 +331,11 @@ impl MergeWriter<'_> {
                     audit_entry = audit_entry.detail("newer_here", newer).detail("destroyed_here", destroyed);
                     audit_entry = audit_entry.detail("unknown", unknown).detail("left_out", restored.skipped);
                 }
-                change.audit(Some(self.officer), audit_entry)
+                audit_with_rights(change, self.officer, audit_entry, &restored.notices.regained)
             },
         );
         let pending = is_awaiting_quorum(written)?;
+        self.regained.append(&mut restored.notices.regained);
         self.restored = restored;
         self.restored.merged.pending |= pending;
         Ok(())

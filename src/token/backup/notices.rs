@@ -1,6 +1,7 @@
 //! Warnings for the operator after a restore: where the token differs from the backup, and what was lost.
 
 use crate::records::class::RecordClass;
+use crate::rights::RegainedRight;
 use serde::Serialize;
 use std::collections::HashSet;
 use strongroom_base::error::Result;
@@ -24,6 +25,8 @@ pub struct RestoreNotices {
     pub unreadable: Vec<String>,
     /// Officers whose lock the restore has lifted, because no other officer could log in.
     pub unlocked: Vec<String>,
+    /// Everything that the token grants now, and did not before.
+    pub regained: Vec<RegainedRight>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

@@ -25,6 +25,7 @@ use crate::records::login::check_login_valid;
 use crate::records::object::record_owner;
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::{ReadUsers, User};
+use crate::rights::audit_with_rights;
 use crate::transaction::WriteDurability;
 use crate::{Access, Token};
 use std::collections::BTreeSet;
@@ -157,7 +158,7 @@ impl Token {
             let keys = closed::closed_keys_of(change, id)?;
             let changed = two_person::find_versions_of_others(change, id, &user_records.objects)?;
             self.require_restore_approval(change, officer, act, keys, &user_records.objects, changed)?;
-            let survivors = restore.capture(change)?;
+            let survivors = restore.capture(change, officer)?;
             let removed = if present { remove_user_objects(change, id)? } else { Vec::new() };
             let UserRecords { restriction_rows, objects, .. } = &user_records;
             let restricted = restrictions::select_for_keys(change, restriction_rows, objects)?;
@@ -176,7 +177,7 @@ impl Token {
             let audit_entry = build_restore_audit_entry("user", from.path, &user_records.contents.header, present).user(user.audit_principal());
             let audit_entry = user_records.objects.iter().fold(audit_entry, |audit_entry, row| audit_entry.object(row.record.header.id));
             let audit_entry = if removed.is_empty() { audit_entry } else { audit_entry.detail("replaced", removed.len()) };
-            change.audit(Some(officer), audit_entry)
+            audit_with_rights(change, officer, audit_entry, &restored.notices.regained)
         });
         restored.merged.pending = is_awaiting_quorum(written)?;
         self.clear_password_cache();

@@ -18,9 +18,11 @@ use crate::objects::{closed, restrictions};
 use crate::policy::Operation;
 use crate::records::login::check_login_valid;
 use crate::records::user::{ReadUsers, User, reset_request_index_term};
+use crate::rights::audit_with_rights;
 use crate::transaction::{WriteDurability, retry_on_conflict};
 use crate::{Access, Token};
 use serde::Serialize;
+use std::collections::HashMap;
 use std::path::Path;
 use strongroom_base::error::{Cause, Error, Result};
 use strongroom_base::format::hex;
@@ -251,13 +253,14 @@ impl Token {
         self.flush_login_counts();
         let mut comparator = LogComparator::new(&store)?;
         let mut distrusted = DistrustedObjects::read(&store)?;
-        let mut closed_keys = Vec::new();
+        let (mut closed_keys, mut fingerprints) = (Vec::new(), HashMap::new());
         let mut records = (cluster == ClusterRestoreMode::New && !force).then(RecordComparator::default);
         let on_row = &mut |read_state: &contents::BackupReadState, row: &ExportedRow| {
             if let ExportedRow::Record(row) = row
-                && closed::is_closed(&*store, row)
+                && row.record.header.kind == RecordKind::Object
             {
-                closed_keys.push(row.clone());
+                fingerprints.insert(row.record.header.id, store.fingerprint_row(row)?);
+                closed_keys.extend(closed::is_closed(&*store, row).then(|| row.clone()));
             }
             records.iter_mut().for_each(|records| records.process_row(row));
             distrusted.process_row(&store, read_state, row)?;
@@ -272,8 +275,7 @@ impl Token {
             return Err(Error::ActionProhibited.because(reason));
         }
         let with_log = comparison.should_use_backup_log();
-        let audit_entry = build_restore_audit_entry("whole", path, &contents.header, forced)
-            .with_actor(Some(officer.audit_principal()));
+        let audit_entry = build_restore_audit_entry("whole", path, &contents.header, forced);
         let audit_entry = if with_clients { audit_entry.detail("clients", "kept") } else { audit_entry };
         // An older build's revocation leaves only a tombstone on the other hosts.
         let destroyed = if with_clients { store.list(RecordKind::Gone)? } else { Vec::new() };
@@ -281,6 +283,7 @@ impl Token {
         let is_new_cluster = cluster == ClusterRestoreMode::New;
         let restore = RestoreInputs {
             distrusted: Some(&distrusted),
+            fingerprints: Some(&fingerprints),
             starts_new_cluster: is_new_cluster,
             keeps_clients_except: with_clients.then_some(&destroyed),
             ..RestoreInputs::new(RestorePath::Whole, BackupInput { path, secrets }, &contents)
@@ -317,7 +320,7 @@ impl Token {
             closed_keys
                 .iter()
                 .try_for_each(|key| closed::record_restored_hosts(change, key.record.header.id))?;
-            let (survivors, objects) = (restore.capture(change)?, notices::list_object_ids(change)?);
+            let (survivors, objects) = (restore.capture(change, officer)?, notices::list_object_ids(change)?);
             change.delete_all_records()?;
             if with_log {
                 change.delete_audit_log()?;
@@ -331,11 +334,8 @@ impl Token {
                 change.append_audit_entry(approved.audit_entry())?;
             }
             let dropped = restored.notices.dropped.len();
-            change.append_audit_entry(if dropped > 0 {
-                audit_entry.detail("dropped", dropped)
-            } else {
-                audit_entry
-            })?;
+            let audit_entry = if dropped > 0 { audit_entry.detail("dropped", dropped) } else { audit_entry };
+            audit_with_rights(change, officer, audit_entry, &restored.notices.regained)?;
             warn_of_lost_marks(change, &contents);
             Ok(restored)
         })?;

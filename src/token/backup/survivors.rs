@@ -2,7 +2,7 @@
 //!
 //! Every path captures this state before it changes a record, and reapplies it afterwards, in the same transaction. To
 //! add a kind of restriction, add a row to [`SURVIVORS`]. A mark (`records/marks.rs`) and an owner's restriction on a key
-//! (`model/object/restrictions.rs`) have their rows already.
+//! (`model/object/restrictions.rs`) have their rows already. Whatever returns nevertheless is named by `rights.rs`.
 
 use super::active_versions::ActiveVersions;
 use super::contents::BackupContents;
@@ -13,6 +13,7 @@ use super::revocations::{
 };
 use super::schedule::BACKUP_SCHEDULE_FIELD_TAG;
 use super::{public_objects, two_person};
+use crate::Login;
 use crate::accounts::second_factor::SecondFactors;
 use crate::backup::restore::BackupInput;
 use crate::cluster::clone;
@@ -21,14 +22,15 @@ use crate::records::REGISTRY_ID;
 use crate::records::client::{self, Client, is_marked_as_revoked};
 use crate::records::marks::Mark;
 use crate::records::token::{ReadTokenRecord, WriteTokenRecord};
+use crate::rights::RightsWatch;
 use RestorePath::*;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::object::Value;
 use strongroom_model::object::restrictions::MergeAuthority;
-use strongroom_store::{ReadRecords, RecordKind, RecordRow, WriteTransaction};
+use strongroom_store::{ReadRecords, RecordKind, RecordRow, RowFingerprint, WriteTransaction};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RestorePath {
@@ -69,13 +71,18 @@ pub(super) struct RestoreInputs<'a> {
     pub restrictions: &'a [RecordRow],
     /// For one key: the id of its first version, and all its versions in the backup.
     pub key: Option<(Id, &'a [RecordRow])>,
+    /// For a whole restore: the fingerprints of the backup's records.
+    pub fingerprints: Option<&'a HashMap<Id, RowFingerprint>>,
     pub starts_new_cluster: bool,
     /// If the backup's clients are to be kept: the records that were destroyed in the cluster, which they may be among.
     pub keeps_clients_except: Option<&'a BTreeSet<Id>>,
 }
 
 #[must_use]
-pub(super) struct Survivors<'a>(Vec<Reapply<'a>>);
+pub(super) struct Survivors<'a> {
+    states: Vec<Reapply<'a>>,
+    rights: RightsWatch<'a>,
+}
 
 impl<'a> RestoreInputs<'a> {
     pub(super) fn new(path: RestorePath, from: BackupInput<'a>, contents: &'a BackupContents) -> Self {
@@ -86,14 +93,24 @@ impl<'a> RestoreInputs<'a> {
             distrusted: None,
             restrictions: &[],
             key: None,
+            fingerprints: None,
             starts_new_cluster: false,
             keeps_clients_except: None,
         }
     }
 
-    pub(super) fn capture(&'a self, change: &WriteTransaction<'_>) -> Result<Survivors<'a>> {
+    pub(super) fn capture(
+        &'a self,
+        change: &mut WriteTransaction<'_>,
+        officer: &'a Login,
+    ) -> Result<Survivors<'a>> {
         let rows = SURVIVORS.iter().filter(|(_, paths)| paths.contains(&self.path));
-        rows.map(|(capture, _)| capture(change, self)).collect::<Result<_>>().map(Survivors)
+        let states = rows.map(|(capture, _)| capture(change, self)).collect::<Result<_>>()?;
+        let mut rights = RightsWatch::begin(change, officer)?;
+        if let Some(fingerprints) = self.fingerprints {
+            rights.read_replaced(change, &change.find_differing_objects(fingerprints)?);
+        }
+        Ok(Survivors { states, rights })
     }
 
     pub(super) fn read_active_versions(&self, change: &WriteTransaction<'_>) -> Result<ActiveVersions> {
@@ -107,13 +124,17 @@ impl<'a> RestoreInputs<'a> {
 }
 
 impl Survivors<'_> {
+    /// Call this after the transaction's last change to a record, because it also reports the rights that have returned.
     pub(super) fn reapply(
         self,
         change: &mut WriteTransaction<'_>,
         is_restored: IsRestored<'_>,
         outcome: &mut RestoreOutcome,
     ) -> Result<()> {
-        self.0.into_iter().try_for_each(|reapply| reapply(change, is_restored, outcome))
+        change.keep_earlier_rows();
+        self.states.into_iter().try_for_each(|reapply| reapply(change, is_restored, outcome))?;
+        outcome.notices.regained = self.rights.finish(change)?;
+        Ok(())
     }
 }
 

@@ -8,7 +8,6 @@ use super::restore::{RestoreOutcome, RestoreScope, build_restore_act, build_rest
 use super::revocations::DistrustedObjects;
 use super::survivors::{RestoreInputs, RestorePath};
 use super::two_person;
-use crate::audit_log::WriteAuditLog;
 use crate::backup::restore::BackupInput;
 use crate::objects::restrictions;
 use crate::policy::Operation;
@@ -17,6 +16,7 @@ use crate::records::class::{RecordClass, restrictions_record_id};
 use crate::records::login::check_login_valid;
 use crate::records::object::{list_index_scopes, load_version_headers, record_owner, series_term};
 use crate::records::user::ReadUsers;
+use crate::rights::audit_with_rights;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use std::collections::BTreeSet;
@@ -209,7 +209,7 @@ impl KeyRestore<'_> {
         let in_backup: Vec<_> = in_backup.cloned().collect();
         let changed = self.load_changed_versions(change, active_versions.would_change(self.series, &ids))?;
         token.require_restore_approval(change, officer, act, present, &in_backup, changed)?;
-        let survivors = restore.capture(change)?;
+        let survivors = restore.capture(change, officer)?;
         restrictions::absorb(change, self.restrictions_row(), MergeAuthority::MayNotLift)?;
         let origin = ImportSource::Backup(&self.contents.accounts);
         let mut importer = RecordImporter::new(change, officer, origin)?;
@@ -233,16 +233,16 @@ impl KeyRestore<'_> {
             restore_details.add_object(change, id, key_restrictions, None)?;
             audit_entry = audit_entry.object(id);
         }
-        change.audit(
-            Some(officer),
-            then.map_or(audit_entry.clone(), |then| audit_entry.user(then.audit_principal())),
-        )?;
+        if let Some(then) = then {
+            audit_entry = audit_entry.user(then.audit_principal());
+        }
         let mut restored = RestoreOutcome {
             objects: ids.len() as u64,
             details: restore_details,
             ..RestoreOutcome::default()
         };
         survivors.reapply(change, &|id| ids.contains(&id), &mut restored)?;
+        audit_with_rights(change, officer, audit_entry, &restored.notices.regained)?;
         Ok(restored)
     }
 

@@ -27,6 +27,7 @@ use crate::records::object::{record_owner, series_term};
 use crate::records::user::{ReadUsers, User};
 use crate::records::{host, user_keys};
 use crate::resets::reset_key::ResetKey;
+use crate::rights::RegainedRight;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use cryptoki_sys::CKA_TRUSTED;
@@ -104,6 +105,8 @@ pub struct Replication {
     pub outcomes: Vec<ImportOutcome>,
     /// If nothing was copied: the keys that have new restrictions at the destination.
     pub restricted: Vec<Id>,
+    /// What the destination grants now and did not before, besides having what was copied.
+    pub regained: Vec<RegainedRight>,
 }
 
 impl Token {
@@ -179,12 +182,16 @@ impl Token {
         }
         let origin = self.audit_origin_name(&transfer.source.store)?;
         to.migrate_audit_log()?;
-        self.audit_export(&transfer, ids, delivery.audit_entries(Event::ReplicatedOut))?;
-        to.write(&transfer.destination.store, WriteDurability::AsConfigured, |change| {
+        self.audit_export(
+            &transfer,
+            ids,
+            delivery.audit_entries(Event::ReplicatedOut).map(|(_, entry)| entry),
+        )?;
+        let regained = to.write(&transfer.destination.store, WriteDurability::AsConfigured, |change| {
             delivery.store(change, transfer.destination.login, &origin)
         })?;
         to.lock_handles_for_change().invalidate_restrictions();
-        Ok(Replication { outcomes, restricted: delivery.restricted })
+        Ok(Replication { outcomes, restricted: delivery.restricted, regained })
     }
 
     /// Checks that the caller may copy an object, and converts it to the form stored at the destination.

@@ -147,6 +147,12 @@ fn write_next_revision(
         if found.header.owner == Id::NONE {
             object.set(CKA_STRONGROOM_OWNER, Value::Bytes(owner.0.to_vec()));
         }
+        let id = found.header.id;
+        if let Some(series) = restrictions::first_version_id(&object, id) {
+            restrictions::update(change, series, |recorded, author| {
+                recorded.record_transfer(author, id.0, owner.0)
+            })?;
+        }
     }
     rewrite_object(change, login, found, &object, sharing_changes)
 }

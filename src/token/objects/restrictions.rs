@@ -15,7 +15,7 @@ mod foreign;
 mod lookup;
 
 pub(crate) use foreign::{absorb, find_changed_key, select_for_keys};
-pub(crate) use lookup::AllRestrictions;
+pub(crate) use lookup::{AllRestrictions, SeriesIndex};
 
 use crate::records::class::{RecordClass, restrictions_record_id};
 use crate::records::host;
@@ -77,7 +77,7 @@ pub(crate) fn should_mark_key_as_reconciled(
 
 /// Returns the id of the key's first version, or `None` unless the object is a private or secret key stored in the
 /// token file.
-pub(super) fn first_version_id(object: &Object, id: Id) -> Option<Id> {
+pub(crate) fn first_version_id(object: &Object, id: Id) -> Option<Id> {
     version::is_rotatable_key(object).then(|| Id::parse(&version::series(object)).unwrap_or(id))
 }
 
@@ -374,6 +374,21 @@ pub(crate) fn decrypt_restrictions_by_key(
         .collect()
 }
 
+/// Applies a key's restrictions to its version `id`. `is_reconciled` says whether that has [`reconciled_marker_term`].
+pub(crate) fn apply(
+    restrictions: &Restrictions,
+    object: &mut Object,
+    id: Id,
+    is_reconciled: impl FnOnce() -> Result<bool>,
+) -> Result<()> {
+    if restrictions.has_stricter_attribute(object, id.0) && !is_reconciled()? {
+        restrictions.apply_but_keep_stricter_attributes(object, id.0);
+    } else {
+        restrictions.apply(object, id.0);
+    }
+    Ok(())
+}
+
 impl Token {
     /// Returns the ids of all restrictions records. The result is cached until restrictions change.
     pub(super) fn restriction_record_ids(&self, store: &Store) -> Result<Arc<HashSet<Id>>> {
@@ -431,14 +446,8 @@ impl Token {
         if login.filter(is_shared).is_some_and(|login| entry.is_share_revoked(login.user.0, header.id.0)) {
             return Ok(None);
         }
-        let id = header.id;
-        if entry.has_stricter_attribute(&object, id.0)
-            && !store.has_term(id, header.owner, &reconciled_marker_term())?
-        {
-            entry.apply_but_keep_stricter_attributes(&mut object, id.0);
-        } else {
-            entry.apply(&mut object, id.0);
-        }
+        let is_reconciled = || store.has_term(header.id, header.owner, &reconciled_marker_term());
+        apply(&entry, &mut object, header.id, is_reconciled)?;
         Ok(Some(object))
     }
 

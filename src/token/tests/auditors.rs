@@ -171,7 +171,10 @@ fn an_auditor_reaches_a_clone_as_a_user_and_never_as_an_object() {
     let [here, there] = officers.each_ref().map(read_write_access);
     original.reset_password(here, AUDITOR, b"newer", false).unwrap();
     assert_eq!(original.replicate_records(here, &[id], &clone, there), Err(Error::ArgumentsBad));
-    assert_eq!(original.replicate_user(here, AUDITOR, &clone, there), Ok(ImportOutcome::Imported));
+    assert_eq!(
+        original.replicate_user(here, AUDITOR, &clone, there).unwrap().outcomes,
+        [ImportOutcome::Imported]
+    );
     clone.log_in(Role::Auditor, Some(AUDITOR), b"newer").unwrap();
     assert_hidden_from_older_releases(&clone, id);
 }

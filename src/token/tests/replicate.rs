@@ -32,12 +32,12 @@ impl TokenAndClone {
 
     fn copy_user(&self, name: &str) -> Result<ImportOutcome> {
         let (here, there) = (log_in_officer(&self.original), log_in_officer(&self.clone_token));
-        self.original.replicate_user(
+        first_import_outcome(self.original.replicate_user(
             read_write_access(&here),
             name,
             &self.clone_token,
             read_write_access(&there),
-        )
+        ))
     }
 
     /// Copies a key to the clone, logged in as the key's owner.

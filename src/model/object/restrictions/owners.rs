@@ -4,7 +4,8 @@ use super::encoding::UNREADABLE_MARKER;
 use super::legacy_attributes::WRITTEN_TO_VERSIONS_MARKER;
 use super::{RawId, RestrictionStatement, RestrictionTarget, Restrictions, StatementAuthor, WILDCARD_ID};
 use crate::object::attribute::{
-    CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
+    CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES,
+    CKA_STRONGROOM_VERSION,
 };
 use std::collections::BTreeSet;
 
@@ -38,6 +39,18 @@ impl Restrictions {
         if !self.statements_for(subject).map(|one| &one.value[..]).eq([&owner[..]]) {
             self.set_for_version(writer, CKA_STRONGROOM_OWNER, WILDCARD_ID, version, &owner);
         }
+    }
+
+    /// Remembers to whom a version was given, so that a restore can name a change of owner even after its deletion. This is not
+    /// [`Restrictions::record_last_owner`], whose statement tells older releases that the key has several owners.
+    pub fn record_transfer(&mut self, writer: StatementAuthor, version: RawId, recipient: RawId) {
+        self.set_for_version(writer, CKA_STRONGROOM_GIVEN_BY, WILDCARD_ID, version, &recipient);
+    }
+
+    /// Returns to whom a version was last given. Concurrent transfers leave several recipients.
+    pub fn last_recipients(&self, version: RawId) -> impl Iterator<Item = RawId> {
+        let subject = RestrictionTarget { kind: CKA_STRONGROOM_GIVEN_BY, user: WILDCARD_ID, version };
+        self.statements_for(subject).filter_map(|one| one.value[..].try_into().ok())
     }
 
     /// Returns the versions whose recorded last owner is not `user`.

@@ -3,10 +3,10 @@
 use super::{CloneTransfer, PreparedCopy, build_prohibited_error};
 use crate::Login;
 use crate::audit::{Event, PendingAuditEntry};
-use crate::audit_log::WriteAuditLog;
 use crate::objects::{closed, restrictions, trusted};
 use crate::record_import::{ImportOutcome, ImportSource, RecordImporter};
 use crate::records::login::check_login_valid;
+use crate::rights::{RegainedRight, RightsWatch, audit_with_rights};
 use std::sync::Arc;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
@@ -67,11 +67,11 @@ impl CloneTransfer<'_> {
 }
 
 impl Delivery<'_> {
-    /// Returns one entry for each key, of the kind `event`.
-    pub(super) fn audit_entries(&self, event: Event) -> impl Iterator<Item = PendingAuditEntry> {
+    /// Returns one entry of the kind `event` for each key, with that key's ID.
+    pub(super) fn audit_entries(&self, event: Event) -> impl Iterator<Item = (Id, PendingAuditEntry)> {
         let entry = move |id: Id| PendingAuditEntry::of(event).object(id);
-        let restricted = self.restricted.iter().map(move |id| entry(*id).detail("what", "restrictions"));
-        self.copied.iter().map(move |copy| entry(copy.row.record.header.id)).chain(restricted)
+        let copied = self.copied.iter().map(|copy| copy.row.record.header.id).map(move |id| (id, entry(id)));
+        copied.chain(self.restricted.iter().map(move |id| (*id, entry(*id).detail("what", "restrictions"))))
     }
 
     /// Writes to the destination. `origin` is the source's name in the audit log.
@@ -80,8 +80,9 @@ impl Delivery<'_> {
         change: &mut WriteTransaction<'_>,
         login: &Arc<Login>,
         origin: &str,
-    ) -> Result<()> {
+    ) -> Result<Vec<RegainedRight>> {
         check_login_valid(change, login)?;
+        let watch = RightsWatch::begin(change, login)?;
         restrictions::absorb(change, self.restriction_rows.iter().copied(), self.authority)?;
         let users = self.copied.iter().flat_map(|copy| &copy.grantees);
         let users = users.map(|user| (user.header.id, user.clone())).collect();
@@ -97,9 +98,16 @@ impl Delivery<'_> {
                 trusted::withdraw_trust(change, header.id, header.owner)?;
             }
         }
-        for entry in self.audit_entries(Event::ReplicatedIn) {
-            change.audit(Some(login), entry.detail("from", origin))?;
+        let mut regained = watch.finish(change)?;
+        regained.retain(|one| !one.right.is_existence());
+        // The restrictions may also have affected a version that was not copied. The last entry takes such rights.
+        let mut unaudited = regained.clone();
+        let mut entries = self.audit_entries(Event::ReplicatedIn).peekable();
+        while let Some((id, entry)) = entries.next() {
+            let (id, is_last) = (id.to_string(), entries.peek().is_none());
+            let own: Vec<_> = unaudited.extract_if(.., |one| is_last || one.id == id).collect();
+            audit_with_rights(change, login, entry.detail("from", origin), &own)?;
         }
-        Ok(())
+        Ok(regained)
     }
 }

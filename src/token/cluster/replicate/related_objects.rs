@@ -12,6 +12,7 @@ use crate::objects::rotation::undecrypted::{PrivateKeyRecord, is_retired, versio
 use crate::policy::{self, Operation};
 use crate::record_import::ImportOutcome;
 use crate::records::object::{DecryptedObject, owner_of, source_of};
+use crate::rights::RegainedRight;
 use crate::transaction::WriteDurability;
 use crate::{Access, Token};
 use cryptoki_sys::*;
@@ -45,12 +46,19 @@ pub struct RelatedObject {
     pub class: u64,
     pub label: String,
     pub outcome: RelatedObjectOutcome,
+    pub regained: Vec<RegainedRight>,
 }
 
 impl RelatedObject {
     fn new(opened: &DecryptedObject, outcome: RelatedObjectOutcome) -> RelatedObject {
         let label = String::from_utf8_lossy(opened.key.object().bytes(CKA_LABEL)).into_owned();
-        RelatedObject { id: opened.header.id, class: opened.key.class(), label, outcome }
+        RelatedObject {
+            id: opened.header.id,
+            class: opened.key.class(),
+            label,
+            outcome,
+            regained: Vec::new(),
+        }
     }
 }
 
@@ -117,6 +125,7 @@ impl Token {
         if is_renewed_at_clone && store.load(RecordKind::Object, id)?.is_none() {
             return Ok(vec![RelatedObject::new(source_object, RelatedObjectOutcome::NewerAtClone)]);
         }
+        let mut regained = Vec::new();
         let outcome = match self.prepare_copy(
             &self.begin_transfer(access, to, destination)?,
             access,
@@ -124,7 +133,7 @@ impl Token {
             id,
         ) {
             Ok(copy) if copy.result == ImportOutcome::Imported => {
-                self.replicate_records(access, &[id], to, destination)?;
+                regained = self.replicate_records(access, &[id], to, destination)?.regained;
                 RelatedObjectOutcome::Copied
             }
             Ok(copy) if copy.result == ImportOutcome::Unchanged => RelatedObjectOutcome::Unchanged,
@@ -135,7 +144,7 @@ impl Token {
             }
             Err(error) => return Err(error),
         };
-        let mut report = vec![RelatedObject::new(source_object, outcome)];
+        let mut report = vec![RelatedObject { regained, ..RelatedObject::new(source_object, outcome) }];
         if outcome == RelatedObjectOutcome::Copied {
             let may_destroy = |clone_object: &DecryptedObject| {
                 clone_object.key.object().flag(CKA_DESTROYABLE)

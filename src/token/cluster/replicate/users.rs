@@ -1,6 +1,6 @@
 //! Copies a user to a clone, without their objects.
 
-use super::{CloneTransfer, build_other_quorum_error, build_prohibited_error};
+use super::{CloneTransfer, Replication, build_other_quorum_error, build_prohibited_error};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::policy::Operation;
@@ -9,6 +9,7 @@ use crate::records::login::check_login_valid;
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::{ReadUsers, User, build_no_such_user_error};
 use crate::resets::reset_key::{ResetKey, load_reset_key};
+use crate::rights::{RightsWatch, audit_with_rights};
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use std::collections::BTreeMap;
@@ -31,7 +32,7 @@ impl Token {
         name: &str,
         to: &Token,
         destination: Access<'_>,
-    ) -> Result<ImportOutcome> {
+    ) -> Result<Replication> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         Self::require_officer(destination, Operation::ManageUsers)?;
         let transfer = self.begin_transfer(access, to, destination)?;
@@ -48,7 +49,7 @@ impl Token {
             return Err(refusal);
         }
         if import_outcome == ImportOutcome::Unchanged {
-            return Ok(ImportOutcome::Unchanged);
+            return Ok(Replication { outcomes: vec![import_outcome], ..Replication::default() });
         }
         let policy = transfer.source.store.reset_policy()?;
         if transfer.destination.store.reset_policy()? != policy {
@@ -67,9 +68,9 @@ impl Token {
             .user(user.audit_principal())
             .detail("from", self.audit_origin_name(&transfer.source.store)?);
         let reset = self.audit_user_export(&transfer, officer, policy, &user)?;
-        to.write(&transfer.destination.store, WriteDurability::AsConfigured, |change| {
+        let regained = to.write(&transfer.destination.store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, transfer.destination.login)?;
-            let before = change.user(id)?;
+            let (before, watch) = (change.user(id)?, RightsWatch::begin(change, transfer.destination.login)?);
             let users = BTreeMap::new();
             let origin = ImportSource::Clone(&users, reset);
             match RecordImporter::new(change, transfer.destination.login, origin)?
@@ -77,14 +78,19 @@ impl Token {
             {
                 ImportOutcome::Imported => {
                     before.map_or(Ok(()), |before| check_objects_stay_readable(change, &before))?;
-                    change.audit(Some(transfer.destination.login), import_note)
+                    let mut regained = watch.finish(change)?;
+                    regained.retain(|one| !one.right.is_existence());
+                    audit_with_rights(change, transfer.destination.login, import_note, &regained)?;
+                    Ok(regained)
                 }
                 ImportOutcome::Rejected(_) => Err(build_name_error()),
-                ImportOutcome::Unchanged | ImportOutcome::LocalIsNewer | ImportOutcome::Destroyed => Ok(()),
+                ImportOutcome::Unchanged | ImportOutcome::LocalIsNewer | ImportOutcome::Destroyed => {
+                    Ok(Vec::new())
+                }
             }
         })?;
         to.verifiers.write().clear_passwords();
-        Ok(ImportOutcome::Imported)
+        Ok(Replication { outcomes: vec![ImportOutcome::Imported], restricted: Vec::new(), regained })
     }
 
     /// Writes the source's audit entry for copying a user. With reset policy `keeps`, returns the source's reset key,

@@ -1,0 +1,65 @@
+//! Words the rights that a restore or a replication has brought back.
+
+use strongroom_base::error::printable;
+use strongroom_token::rights::{RegainedRight, RightKind};
+
+/// How many rights of one kind the terminal shows. Each kind has its own limit, so that 10,000 keys cannot hide one officer.
+const MAX_LISTED_PER_KIND: usize = 20;
+
+/// Returns `heading` and a line for each right, or nothing if there are no rights. They are sorted by kind.
+pub(crate) fn format_rights(heading: &str, regained: &[RegainedRight]) -> Option<String> {
+    let mut lines = vec![heading.to_owned()];
+    for kind in regained.chunk_by(|one, next| one.right == next.right) {
+        lines.extend(kind.iter().take(MAX_LISTED_PER_KIND).map(|one| format!("  {}", describe(one))));
+        if let Some(more @ 1..) = kind.len().checked_sub(MAX_LISTED_PER_KIND) {
+            lines
+                .push(format!("  … and {more} more of this kind: --json and the audit entry list them all."));
+        }
+    }
+    (!regained.is_empty()).then(|| lines.join("\n"))
+}
+
+fn describe(RegainedRight { right, id, user, attribute }: &RegainedRight) -> String {
+    let user = user.as_deref().map_or_else(|| "nobody".into(), |name| printable(name).to_string());
+    let attribute = attribute.unwrap_or_default();
+    match right {
+        RightKind::Officer => format!("the account of the officer {user}"),
+        RightKind::Auditor => format!("the account of the auditor {user}"),
+        RightKind::User => format!("the account of the crypto user {user}"),
+        RightKind::Unlock => format!("the login of {user}, whom an officer had locked"),
+        RightKind::Password => format!("the login of {user} with another password than the last one"),
+        RightKind::SecondFactor => format!("the login of {user} without the last second factor"),
+        RightKind::Owner => format!("{user}'s ownership of {id}, which somebody else had"),
+        RightKind::Share => format!("{user}'s share of {id}"),
+        RightKind::Trust => format!("an officer's trust in {id}"),
+        RightKind::Usage => format!("the usage {attribute} of {id}"),
+        RightKind::Restriction => format!("the use of {id} without its last {attribute}"),
+        RightKind::Retirement => format!("the use of {id} as before it was retired"),
+        RightKind::Revision => {
+            format!("another revision of {id}, which only {user} can check for usages and dates")
+        }
+        RightKind::Object => format!("the object {id} of {user}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ten_thousand_rights_are_summarised_without_hiding_a_rarer_kind() {
+        let right = |right, id: u32| RegainedRight {
+            right,
+            id: id.to_string(),
+            user: Some("bob".into()),
+            attribute: None,
+        };
+        let mut regained: Vec<_> = (0..10_000).map(|id| right(RightKind::Share, id)).collect();
+        regained.push(right(RightKind::Trust, 7));
+        let text = format_rights("Heading:", &regained).unwrap();
+        let lines: Vec<_> = text.lines().collect();
+        assert_eq!(lines.len(), 23);
+        assert!(lines[21].contains("9980 more") && lines[22].ends_with("trust in 7"), "{text}");
+        assert_eq!(format_rights("Heading:", &[]), None);
+    }
+}

@@ -1,0 +1,64 @@
+//! Lets a caller compare the objects before and after a write transaction, without knowing which ones it will change.
+
+use super::connection::sql_error;
+use super::{Id, ReadRecords, Record, RecordKind, RecordRow, WriteTransaction, digest, restored};
+use std::collections::{BTreeMap, HashMap};
+use strongroom_base::error::Result;
+
+/// Identifies the whole content of a record's row: its header, body, wrapped keys and search terms.
+pub type RowFingerprint = [u8; 32];
+
+impl WriteTransaction<'_> {
+    /// From now on, remembers each record of the kind `Object` as it was before its first change.
+    pub fn keep_earlier_rows(&mut self) {
+        self.earlier_rows.get_or_insert_default();
+    }
+
+    /// Returns what was remembered, and stops. `None` stands for a record that did not exist.
+    pub fn take_earlier_rows(&mut self) -> BTreeMap<Id, Option<RecordRow>> {
+        self.earlier_rows.take().unwrap_or_default()
+    }
+
+    /// Call this before a record changes.
+    pub(super) fn remember_row(&mut self, kind: RecordKind, id: Id, exists: bool) -> Result<()> {
+        if kind == RecordKind::Object
+            && self.earlier_rows.as_ref().is_some_and(|rows| !rows.contains_key(&id))
+        {
+            let row = if exists { self.full_record(id)? } else { None };
+            self.earlier_rows.get_or_insert_default().insert(id, row);
+        }
+        Ok(())
+    }
+
+    /// Returns those of `others` that differ from this file's records of the kind `Object`, or that it lacks. Call it before any
+    /// record is changed.
+    pub fn find_differing_objects(&self, others: &HashMap<Id, RowFingerprint>) -> Result<Vec<Id>> {
+        let mut differing = others.clone();
+        let mut statement = self
+            .connection
+            .prepare_cached("SELECT id, element FROM records WHERE kind = ?")
+            .map_err(sql_error)?;
+        let mut rows = statement.query([RecordKind::Object as u8]).map_err(sql_error)?;
+        while let Some(row) = rows.next().map_err(sql_error)? {
+            // A damaged row differs.
+            if let (Ok(id), Ok(element)) = (row.get(0).map(Id), row.get::<_, RowFingerprint>(1))
+                && others.get(&id) == Some(&element)
+            {
+                differing.remove(&id);
+            }
+        }
+        Ok(differing.into_keys().collect())
+    }
+
+    /// Returns a record as its owner wrote it, without the layer of encryption that a restore or an officer's change has added.
+    pub fn unwrap_record(&self, record: &Record) -> Result<Record> {
+        Ok(restored::inner_record(self.keys, record)?.unwrap_or_else(|| record.clone()))
+    }
+}
+
+impl super::Store {
+    /// `row` may come from another file of the same token.
+    pub fn fingerprint_row(&self, row: &RecordRow) -> Result<RowFingerprint> {
+        Ok(digest::compute_row_element(&self.keys, row)?.to_bytes())
+    }
+}
