@@ -44,6 +44,7 @@ pub mod merge;
 mod new_file;
 mod opening;
 mod outbox;
+mod preview;
 pub mod process_lock;
 mod provider;
 mod read_records;

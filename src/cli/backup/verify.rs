@@ -114,7 +114,7 @@ pub(crate) fn build_unusable_backup_error(file: &Path, error: Error, consequence
             "run `strongroom backup list --folder FOLDER` to see which files are backups, and of which token."
         }
         Code::ActionProhibited => {
-            "see the reason above; if the token has newer data than the backup, use --force to overwrite that data."
+            "see the reason above; if the token has newer data than the backup, --dry-run shows what a restore would undo, and --force overwrites that data."
         }
         Code::DeviceMemory => "free some disk space, and try again.",
         _ => code.remedy(),

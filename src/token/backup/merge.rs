@@ -10,7 +10,9 @@
 
 use super::contents::{BackupReadState, read_and_verify_backup};
 use super::partial::is_awaiting_quorum;
-use super::restore::{MergeCounts, RestoreOutcome, build_restore_act, build_restore_audit_entry};
+use super::restore::{
+    MergeCounts, RestoreOptions, RestoreOutcome, build_restore_act, build_restore_audit_entry,
+};
 use super::survivors::{RestoreInputs, RestorePath};
 use super::two_person;
 use crate::audit::hash_line;
@@ -208,6 +210,8 @@ struct MergeWriter<'a> {
     act: Option<Act>,
     deletions: BTreeSet<Id>,
     members: BTreeSet<Id>,
+    /// A dry run is one batch, because an object needs its owner, whom an earlier batch would have rolled back.
+    dry_run: bool,
     batch: Vec<RecordRow>,
     restored: RestoreOutcome,
     /// The rights that the finished batches have brought back.
@@ -220,7 +224,7 @@ impl Token {
         &self,
         access: Access<'_>,
         BackupInput { path, secrets }: BackupInput<'_>,
-        include_unknown: bool,
+        RestoreOptions { include_unknown, dry_run, .. }: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
         let officer = Self::require_officer(access, Operation::Backup)?;
@@ -242,6 +246,7 @@ impl Token {
             )),
             deletions,
             members,
+            dry_run,
             batch: Vec::new(),
             regained: Vec::new(),
             restored: RestoreOutcome { merged, skipped, ..RestoreOutcome::default() },
@@ -278,62 +283,63 @@ impl Token {
 impl MergeWriter<'_> {
     fn queue_record(&mut self, row: RecordRow) -> Result<()> {
         self.batch.push(row);
-        if self.batch.len() < RECORDS_PER_TRANSACTION { Ok(()) } else { self.write_batch(false) }
+        if self.dry_run || self.batch.len() < RECORDS_PER_TRANSACTION {
+            Ok(())
+        } else {
+            self.write_batch(false)
+        }
     }
 
     /// Stores the batch in one transaction. The last batch's audit entry also counts the skipped records.
     fn write_batch(&mut self, last: bool) -> Result<()> {
         let (batch, before) = (std::mem::take(&mut self.batch), self.restored.clone());
         let (mut restored, act) = (before.clone(), self.act.take());
+        let store_batch = |change: &mut WriteTransaction<'_>| {
+            restored = before.clone();
+            check_login_valid(change, self.officer)?;
+            if change.member_id().is_none() {
+                return Err(Error::ActionProhibited.because("this token left its cluster during the merge"));
+            }
+            two_person::raise_formats_for(change, &self.restore.contents.header)?;
+            if let Some(act) = &act {
+                self.require_approval(change, act.clone())?;
+            }
+            let mut audit_entry = build_restore_audit_entry(
+                "merge",
+                self.restore.from.path,
+                &self.restore.contents.header,
+                false,
+            );
+            let origin = ImportSource::Backup(&self.restore.contents.accounts);
+            let mut importer = RecordImporter::new(change, self.officer, origin)?;
+            let (survivors, mut written) = (self.restore.capture(change, self.officer)?, BTreeSet::new());
+            for row in &batch {
+                if Self::write_record(change, &mut importer, row, &mut restored)? {
+                    written.insert(row.record.header.id);
+                    audit_entry = audit_entry.object(row.record.header.id);
+                }
+            }
+            if last {
+                written.extend(self.inherit_account_restrictions(change)?);
+            }
+            survivors.reapply(change, &|id| written.contains(&id), &mut restored)?;
+            audit_entry = audit_entry.detail("users", restored.users - before.users);
+            audit_entry = audit_entry.detail("objects", restored.objects - before.objects);
+            audit_entry = audit_entry.detail("updated", restored.merged.updated - before.merged.updated);
+            audit_entry = audit_entry.detail("removed", restored.merged.removed - before.merged.removed);
+            if last {
+                let MergeCounts { newer, destroyed, unknown, .. } = restored.merged;
+                audit_entry = audit_entry.detail("newer_here", newer).detail("destroyed_here", destroyed);
+                audit_entry = audit_entry.detail("unknown", unknown).detail("left_out", restored.skipped);
+            }
+            audit_with_rights(change, self.officer, audit_entry, &restored.notices.regained)
+        };
         // Only the first batch decides about approval.
-        let write = if act.is_some() { Token::write_act } else { Token::write };
-        let written = write(
-            self.token,
-            self.store,
-            WriteDurability::AsConfigured,
-            |change: &mut WriteTransaction<'_>| {
-                restored = before.clone();
-                check_login_valid(change, self.officer)?;
-                if change.member_id().is_none() {
-                    return Err(
-                        Error::ActionProhibited.because("this token left its cluster during the merge")
-                    );
-                }
-                two_person::raise_formats_for(change, &self.restore.contents.header)?;
-                if let Some(act) = &act {
-                    self.require_approval(change, act.clone())?;
-                }
-                let mut audit_entry = build_restore_audit_entry(
-                    "merge",
-                    self.restore.from.path,
-                    &self.restore.contents.header,
-                    false,
-                );
-                let origin = ImportSource::Backup(&self.restore.contents.accounts);
-                let mut importer = RecordImporter::new(change, self.officer, origin)?;
-                let (survivors, mut written) = (self.restore.capture(change, self.officer)?, BTreeSet::new());
-                for row in &batch {
-                    if Self::write_record(change, &mut importer, row, &mut restored)? {
-                        written.insert(row.record.header.id);
-                        audit_entry = audit_entry.object(row.record.header.id);
-                    }
-                }
-                if last {
-                    written.extend(self.inherit_account_restrictions(change)?);
-                }
-                survivors.reapply(change, &|id| written.contains(&id), &mut restored)?;
-                audit_entry = audit_entry.detail("users", restored.users - before.users);
-                audit_entry = audit_entry.detail("objects", restored.objects - before.objects);
-                audit_entry = audit_entry.detail("updated", restored.merged.updated - before.merged.updated);
-                audit_entry = audit_entry.detail("removed", restored.merged.removed - before.merged.removed);
-                if last {
-                    let MergeCounts { newer, destroyed, unknown, .. } = restored.merged;
-                    audit_entry = audit_entry.detail("newer_here", newer).detail("destroyed_here", destroyed);
-                    audit_entry = audit_entry.detail("unknown", unknown).detail("left_out", restored.skipped);
-                }
-                audit_with_rights(change, self.officer, audit_entry, &restored.notices.regained)
-            },
-        );
+        let written = if act.is_some() {
+            self.token.write_restore(self.store, self.dry_run, store_batch)
+        } else {
+            self.token.write(self.store, WriteDurability::AsConfigured, store_batch)
+        };
         let pending = is_awaiting_quorum(written)?;
         self.regained.append(&mut restored.notices.regained);
         self.restored = restored;

@@ -1,9 +1,10 @@
 //! Warnings for the operator after a restore: where the token differs from the backup, and what was lost.
 
 use crate::records::class::RecordClass;
+use crate::records::user::ReadUsers;
 use crate::rights::RegainedRight;
 use serde::Serialize;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_store::{ReadRecords, RecordKind};
@@ -17,6 +18,8 @@ pub struct RestoreNotices {
     pub keys: Vec<RestoredKeyNotice>,
     /// The objects that the restore destroyed because they are not in the backup. Private objects are listed first.
     pub dropped: Vec<String>,
+    /// The names of the accounts that the restore removed because they are not in the backup.
+    pub dropped_users: Vec<String>,
     /// Restored users whom an officer has locked.
     pub locked: Vec<String>,
     /// Restored objects from which an officer has withdrawn trust (`CKA_TRUSTED`).
@@ -55,4 +58,9 @@ pub(super) fn list_object_ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
 pub(super) fn find_dropped_objects(before: &[Id], after: impl IntoIterator<Item = Id>) -> Vec<String> {
     let after: HashSet<Id> = after.into_iter().collect();
     before.iter().filter(|id| !after.contains(id)).map(Id::to_string).collect()
+}
+
+/// Returns the names of all accounts that can be read, by their ids.
+pub(super) fn list_accounts(records: &impl ReadRecords) -> Result<BTreeMap<Id, String>> {
+    Ok(records.salvage_users()?.map(|user| (user.header.id, user.name)).collect())
 }

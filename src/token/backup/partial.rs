@@ -13,7 +13,7 @@ use super::{notices, two_person};
 use crate::audit::syslog;
 use crate::audit_log::WriteAuditLog;
 use crate::backup::restore::BackupInput;
-use crate::backup::survivors::{keep_clients, read_clients_to_keep};
+use crate::backup::survivors::{keep_clients, list_client_names, read_clients_to_keep};
 use crate::cluster::clone;
 use crate::objects::sharing::{remove_user_objects, shared_object_term};
 use crate::objects::{closed, restrictions};
@@ -26,7 +26,6 @@ use crate::records::object::record_owner;
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::{ReadUsers, User};
 use crate::rights::audit_with_rights;
-use crate::transaction::WriteDurability;
 use crate::{Access, Token};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -117,7 +116,7 @@ impl Token {
         access: Access<'_>,
         from: BackupInput<'_>,
         name: &str,
-        force: bool,
+        RestoreOptions { force, dry_run, .. }: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
         let officer = Self::require_officer(access, Operation::Backup)?;
@@ -136,7 +135,7 @@ impl Token {
             restrictions: &user_records.restriction_rows,
             ..RestoreInputs::new(RestorePath::User, from, &user_records.contents)
         };
-        let written = self.write_act(&store, WriteDurability::AsConfigured, |change| {
+        let written = self.write_restore(&store, dry_run, |change| {
             check_login_valid(change, officer)?;
             let id = user.header.id;
             if user.role == Role::Officer {
@@ -194,7 +193,7 @@ impl Token {
         &self,
         BackupInput { path, secrets }: BackupInput<'_>,
         scope: RestoreScope<'_>,
-        RestoreOptions { audit_key, cluster, with_clients, .. }: RestoreOptions,
+        RestoreOptions { audit_key, cluster, with_clients, dry_run, .. }: RestoreOptions,
         name: Option<&str>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
@@ -242,7 +241,7 @@ impl Token {
         let audit_entry = build_restore_audit_entry(scope_name, path, &contents.header, false);
         let audit_entry = if with_clients { audit_entry.detail("clients", "kept") } else { audit_entry };
         let mut lines = Vec::new();
-        let store = Store::restore(&self.config, &contents.identity, |change| {
+        let populate = |change: &mut WriteTransaction<'_>| {
             restored = match &part {
                 None => {
                     restore_all_records(change, BackupInput { path, secrets }, &contents, true, progress)?
@@ -259,6 +258,7 @@ impl Token {
             let clients = read_clients_to_keep(change, with_clients)?;
             clone::leave_cluster(change)?;
             keep_clients(change, clients)?;
+            restored.clients = list_client_names(change, with_clients)?;
             raise_logout_counters(change, &contents.logout_counters)?;
             // In a newly created token, no key's active version can change. The rotation state is read only to report
             // keys that have no active version.
@@ -269,9 +269,14 @@ impl Token {
             name.map_or(Ok(()), |name| clone::create_cloned_cluster(change, name))?;
             lines = change.audit_lines().to_vec();
             Ok(())
-        })?;
-        self.config.audit_syslog.iter().for_each(|socket| syslog::send_audit_lines(socket, &lines));
-        self.replace_store(Some(Arc::new(store)));
+        };
+        if dry_run {
+            Store::preview_restore(&contents.identity, populate)?;
+        } else {
+            let store = Store::restore(&self.config, &contents.identity, populate)?;
+            self.config.audit_syslog.iter().for_each(|socket| syslog::send_audit_lines(socket, &lines));
+            self.replace_store(Some(Arc::new(store)));
+        }
         Ok(RestoreOutcome { created_token: true, ..restored })
     }
 }

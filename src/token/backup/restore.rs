@@ -9,7 +9,7 @@ use super::contents::{self, BackupContents};
 use super::details::RestoreDetails;
 use super::notices::{self, RestoreNotices};
 use super::revocations::{DistrustedObjects, warn_of_lost_marks};
-use super::survivors::{RestoreInputs, RestorePath};
+use super::survivors::{RestoreInputs, RestorePath, list_client_names};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::cluster::members;
@@ -76,6 +76,8 @@ pub struct RestoreOptions {
     pub include_unknown: bool,
     /// Whether to keep the backup's enrolled clients. Only for a whole backup, with [`ClusterRestoreMode::New`].
     pub with_clients: bool,
+    /// Whether to only report what the restore would do. It runs as usual, in a transaction that is rolled back.
+    pub dry_run: bool,
 }
 
 /// The result of a restore.
@@ -92,6 +94,10 @@ pub struct RestoreOutcome {
     /// Details of what a single-user or single-key restore brought back into an existing token.
     pub details: RestoreDetails,
     pub notices: RestoreNotices,
+    /// For a dry run of a whole restore: whether the restore itself would be refused without `force`.
+    pub needs_force: bool,
+    /// With `with_clients`: the names of the enrolled clients.
+    pub clients: Vec<String>,
 }
 
 /// Record counts from merging a backup into a cluster.
@@ -159,6 +165,9 @@ impl Token {
     ) -> Result<RestoreOutcome> {
         let from = BackupInput { path, secrets };
         let mut outcome = self.restore_by_scope(access, from, scope, options, progress)?;
+        if options.dry_run {
+            return Ok(outcome);
+        }
         // The restore has been committed, so a failure to describe it must not fail it.
         let unreadable =
             self.store().and_then(|store| restrictions::find_unreadable(&*store)).inspect_err(Error::log);
@@ -174,13 +183,15 @@ impl Token {
         options: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
-        let RestoreOptions { force, audit_key, cluster, include_unknown: unknown, with_clients } = options;
+        let RestoreOptions { audit_key, cluster, with_clients, dry_run, .. } = options;
         if with_clients && !(cluster == ClusterRestoreMode::New && matches!(scope, RestoreScope::Whole)) {
             return Err(Error::ArgumentsBad
                 .because("clients are restored only with a whole backup, for a new cluster"));
         }
-        if !self.file_exists() {
+        if dry_run || !self.file_exists() {
             self.refuse_while_requesting()?;
+        }
+        if !self.file_exists() {
             return self.restore_to_new_token(from, scope, options, None, progress);
         }
         if audit_key.is_some() && self.audit_key()? != audit_key {
@@ -196,7 +207,7 @@ impl Token {
         self.migrate_audit_log()?;
         match scope {
             RestoreScope::Whole if cluster == ClusterRestoreMode::Merge => {
-                self.merge_backup(access, from, unknown, progress)
+                self.merge_backup(access, from, options, progress)
             }
             // Retry, because another process may change the token while the backup is being compared with it.
             RestoreScope::Whole => {
@@ -205,9 +216,9 @@ impl Token {
             _ if cluster == ClusterRestoreMode::New => Err(Error::ArgumentsBad.because(
                 "a new cluster can only be created from a whole backup, or on a host without a token",
             )),
-            RestoreScope::User(name) => self.restore_user(access, from, name, force, progress),
+            RestoreScope::User(name) => self.restore_user(access, from, name, options, progress),
             RestoreScope::Key(_) | RestoreScope::Version(_) => {
-                self.restore_key(access, from, scope, force, progress)
+                self.restore_key(access, from, scope, options, progress)
             }
         }
     }
@@ -243,7 +254,7 @@ impl Token {
         &self,
         access: Access<'_>,
         BackupInput { path, secrets }: BackupInput<'_>,
-        RestoreOptions { force, cluster, with_clients, .. }: RestoreOptions,
+        RestoreOptions { force, cluster, with_clients, dry_run, .. }: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
         let officer = Self::require_officer(access, Operation::Backup)?;
@@ -271,9 +282,15 @@ impl Token {
         let comparison = comparator.finish(contents.tip)?;
         let force_reason = comparison.reason_to_require_force();
         let forced = force_reason.is_some();
-        if let Some(reason) = force_reason.filter(|_| !force) {
-            return Err(Error::ActionProhibited.because(reason));
-        }
+        let mut needs_force = false;
+        let mut require_force = |reason: Option<String>| match reason.filter(|_| !force) {
+            Some(reason) if !dry_run => Err(Error::ActionProhibited.because(reason)),
+            reason => {
+                needs_force |= reason.is_some();
+                Ok(())
+            }
+        };
+        require_force(force_reason)?;
         let with_log = comparison.should_use_backup_log();
         let audit_entry = build_restore_audit_entry("whole", path, &contents.header, forced);
         let audit_entry = if with_clients { audit_entry.detail("clients", "kept") } else { audit_entry };
@@ -295,8 +312,7 @@ impl Token {
             &contents.header,
             &options,
         );
-        // A member leaves its cluster, so it needs no majority.
-        let restored = self.write(&store, WriteDurability::OnDisk, |change| {
+        let replace = |change: &mut WriteTransaction<'_>| {
             check_login_valid(change, officer)?;
             let member = change.member_id().is_some();
             check_cluster_mode(cluster, member, member)?;
@@ -305,10 +321,8 @@ impl Token {
                 let reason = "the token was modified during the restore: try again";
                 return Err(Error::FunctionFailed.caused_by(Cause::Conflict, reason));
             }
-            if let Some(records) = records.filter(|_| member)
-                && let Some(reason) = records.reason_to_require_force(change)?
-            {
-                return Err(Error::ActionProhibited.because(reason));
+            if let Some(records) = records.filter(|_| member) {
+                require_force(records.reason_to_require_force(change)?)?;
             }
             let audit_entry =
                 audit_entry.detail("over_sequence", tip.sequence).detail("over_hash", hex(&tip.hash));
@@ -321,6 +335,7 @@ impl Token {
                 .iter()
                 .try_for_each(|key| closed::record_restored_hosts(change, key.record.header.id))?;
             let (survivors, objects) = (restore.capture(change, officer)?, notices::list_object_ids(change)?);
+            let mut accounts = notices::list_accounts(change)?;
             change.delete_all_records()?;
             if with_log {
                 change.delete_audit_log()?;
@@ -330,6 +345,9 @@ impl Token {
             survivors.reapply(change, &|_| true, &mut restored)?;
             restored.notices.dropped =
                 notices::find_dropped_objects(&objects, notices::list_object_ids(change)?);
+            accounts.retain(|id, _| !contents.accounts.contains_key(id));
+            restored.notices.dropped_users = accounts.into_values().collect();
+            restored.clients = list_client_names(change, with_clients)?;
             if let Some(approved) = approved.filter(|_| with_log) {
                 change.append_audit_entry(approved.audit_entry())?;
             }
@@ -338,7 +356,13 @@ impl Token {
             audit_with_rights(change, officer, audit_entry, &restored.notices.regained)?;
             warn_of_lost_marks(change, &contents);
             Ok(restored)
-        })?;
+        };
+        if dry_run {
+            let restored = store.preview(replace)?;
+            return Ok(RestoreOutcome { needs_force, ..restored });
+        }
+        // A member leaves its cluster, so it needs no majority.
+        let restored = self.write(&store, WriteDurability::OnDisk, replace)?;
         if with_log && self.migrate_entries(Migration::AdoptedLog).inspect_err(Error::log).is_err() {
             log::warn!(
                 "the backup's locks and withdrawals of trust may not outlive the next restore: repeat them"
@@ -349,6 +373,16 @@ impl Token {
         // refresh it.
         let _ = self.refresh_cache(&store).inspect_err(Error::log);
         Ok(restored)
+    }
+
+    /// Runs the transaction of a restore that leaves the token in its cluster, or only previews it.
+    pub(super) fn write_restore(
+        &self,
+        store: &Store,
+        dry_run: bool,
+        f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<()>,
+    ) -> Result<()> {
+        if dry_run { store.preview(f) } else { self.write_act(store, WriteDurability::AsConfigured, f) }
     }
 
     /// Reads and verifies an entire backup, and checks that it belongs to this token.

@@ -252,6 +252,11 @@ pub(super) fn read_clients_to_keep(change: &WriteTransaction<'_>, with_clients: 
     Ok(all.into_iter().filter(|client| client.invited_until.is_none()).collect())
 }
 
+pub(super) fn list_client_names(change: &WriteTransaction<'_>, with_clients: bool) -> Result<Vec<String>> {
+    let names = read_clients_to_keep(change, with_clients)?.into_iter().map(|client| client.name);
+    Ok(names.collect::<BTreeSet<_>>().into_iter().collect())
+}
+
 /// Stores these clients again after the token has left its cluster. Each gets a new ticket secret: the backup does not
 /// know which logins were ended after it was made, and the lost hosts have the old secrets.
 pub(super) fn keep_clients(change: &mut WriteTransaction<'_>, clients: Vec<Client>) -> Result<()> {

@@ -4,6 +4,7 @@ mod auditors;
 mod creation;
 mod damage;
 mod deliveries;
+mod dry_runs;
 mod keys;
 mod merges;
 mod officers;

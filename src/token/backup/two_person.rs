@@ -61,7 +61,7 @@ pub(super) fn keep_registry(change: &mut WriteTransaction<'_>, before: Option<&R
 impl Token {
     /// Spends the approval for a restore that removes the records `present`, and stores those `in_backup`. It needs the
     /// officers' quorum, and the approvers of each closed key that is not restored unchanged. The restore may also
-    /// retire or restrict the versions in `changed`.
+    /// retire or restrict the versions in `changed`. A preview needs no approval: approvers should see it before they approve.
     ///
     /// Fails with `ActionProhibited` if it lacks approval, or a closed key would get earlier approvers again.
     pub(super) fn require_restore_approval(
@@ -92,6 +92,9 @@ impl Token {
                 act = act.with("closed key changed", key.record.header.id);
                 affected.push(key);
             }
+        }
+        if change.is_preview() {
+            return Ok(None);
         }
         affected.iter().try_for_each(|key| closed::record_generation(change, &key.record.header))?;
         let authority = closed::with_approvers_of(change, Authority::officers(change)?, &affected)?;

@@ -4,7 +4,9 @@
 use super::contents::BackupContents;
 use super::details::RestoreDetails;
 use super::partial::is_awaiting_quorum;
-use super::restore::{RestoreOutcome, RestoreScope, build_restore_act, build_restore_audit_entry};
+use super::restore::{
+    RestoreOptions, RestoreOutcome, RestoreScope, build_restore_act, build_restore_audit_entry,
+};
 use super::revocations::DistrustedObjects;
 use super::survivors::{RestoreInputs, RestorePath};
 use super::two_person;
@@ -17,7 +19,6 @@ use crate::records::login::check_login_valid;
 use crate::records::object::{list_index_scopes, load_version_headers, record_owner, series_term};
 use crate::records::user::ReadUsers;
 use crate::rights::audit_with_rights;
-use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -105,7 +106,7 @@ impl Token {
         access: Access<'_>,
         BackupInput { path, secrets }: BackupInput<'_>,
         scope: RestoreScope<'_>,
-        force: bool,
+        RestoreOptions { force, dry_run, .. }: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
         let officer = Self::require_officer(access, Operation::Backup)?;
@@ -153,7 +154,7 @@ impl Token {
             _ => format!("the key {id}, with all versions"),
         };
         let act = build_restore_act(&what, &contents.header, &[("--force", force)]);
-        let written = self.write_act(&store, WriteDurability::AsConfigured, |change| {
+        let written = self.write_restore(&store, dry_run, |change| {
             restored = versions.restore(self, change, officer, BackupInput { path, secrets }, force, act)?;
             Ok(())
         });
