@@ -65,9 +65,16 @@ pub fn name_or_hostname(name: Option<String>) -> String {
 
 /// Returns the members that run an outdated release, as this host saw them last. It never waits for etcd.
 fn find_outdated_members(token: &Token) -> OutdatedMembers {
-    let found = token.config().cluster.as_ref().and_then(|_| versions::outdated(token).ok());
-    let versions::MembersBelowLevel { older, unknown } = found.unwrap_or_default();
-    OutdatedMembers { older, unknown }
+    let find_below = |level| {
+        token
+            .config()
+            .cluster
+            .as_ref()
+            .and_then(|_| versions::outdated(token, level).ok())
+            .unwrap_or_default()
+    };
+    let versions::MembersBelowLevel { older, unknown } = find_below(versions::REVOCATION_LEVEL);
+    OutdatedMembers { older, unknown, ignoring_usages: find_below(versions::WITHDRAWN_USAGES_LEVEL).older }
 }
 
 impl Host<'_> {

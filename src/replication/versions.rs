@@ -5,13 +5,15 @@ use super::host_status::HostStatus;
 use super::membership::Membership;
 use strongroom_base::error::Result;
 use strongroom_token::Token;
-use strongroom_token::replica::feature_levels::{self, FeatureLevels, REVOCATION_LEVEL};
-pub use strongroom_token::replica::feature_levels::{FEATURE_LEVEL, MembersBelowLevel};
+use strongroom_token::replica::feature_levels::{self, FeatureLevels};
+pub use strongroom_token::replica::feature_levels::{
+    FEATURE_LEVEL, MembersBelowLevel, REVOCATION_LEVEL, WITHDRAWN_USAGES_LEVEL,
+};
 
-/// Returns the cluster members whose builds might be too old to enforce a revocation. Uses cached feature levels, and
+/// Returns the cluster members whose builds might be below the feature `level`. Uses cached feature levels, and
 /// does not contact etcd. The result is empty if the token is not in a cluster.
-pub fn outdated(token: &Token) -> Result<MembersBelowLevel> {
-    feature_levels::find_members_below(&*token.store()?, token.member_id()?, REVOCATION_LEVEL)
+pub fn outdated(token: &Token, level: u32) -> Result<MembersBelowLevel> {
+    feature_levels::find_members_below(&*token.store()?, token.member_id()?, level)
 }
 
 /// Stores the feature levels from the members' statuses in the token file, if they have changed. Failures such as a
@@ -54,7 +56,7 @@ mod tests {
                 &here,
                 value.map(|value| KeyValue { key, value, ..KeyValue::default() }).as_slice(),
             );
-            let found = outdated(here.token).unwrap();
+            let found = outdated(here.token, REVOCATION_LEVEL).unwrap();
             (found.older.len(), found.unknown.len())
         };
         assert_eq!(after(None), (0, 2));

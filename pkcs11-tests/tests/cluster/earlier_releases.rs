@@ -74,6 +74,19 @@ fn use_and_upgrade_mixed_cluster(release: &Release) {
         });
     }
 
+    hosts[1].create_key("ended");
+    poll_slowly("the command knows the members' levels", || {
+        let changed = hosts[1].run_for_json(&cli::words("key set-attribute ended --name sign --value false"));
+        let older = changed["outdated_members"].as_array().map_or(0, Vec::len);
+        if older == 2 { Ok(()) } else { Err(changed.to_string()) }
+    });
+    // The older build has kept the statement's record readable, and obeys the attribute.
+    wait_until_converged(&hosts.each_ref());
+    poll_slowly("the other build refuses the usage", || {
+        let output = cli::combined_output(&sign_at(&hosts[0], "ended")[0].run());
+        if output.contains("CKR_KEY_FUNCTION_NOT_PERMITTED") { Ok(()) } else { Err(output) }
+    });
+
     hosts[2].stop();
     hosts[2].program = None;
     hosts[2].start();

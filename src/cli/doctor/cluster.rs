@@ -81,7 +81,7 @@ fn check_clock(check: String, token: &Token) -> Option<Finding> {
 }
 
 fn check_outdated_members(check: String, token: &Token) -> Option<Finding> {
-    let older = versions::outdated(token).inspect_err(Error::log).ok()?.older;
+    let older = versions::outdated(token, versions::REVOCATION_LEVEL).inspect_err(Error::log).ok()?.older;
     let found =
         format!("these members are too old to enforce all restrictions and locks: {}", older.join(", "));
     (!older.is_empty()).then(|| Finding::warning(check, found, OUTDATED_MEMBER_ADVICE))

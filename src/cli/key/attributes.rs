@@ -4,6 +4,7 @@ pub(crate) use strongroom_model::object::AttributeEntry;
 
 use super::refusal::build_rotated_key_error;
 use super::versions::{OtherHalves, VersionScope, name_other_versions};
+use crate::cluster::admin::outdated::warn_about_outdated_members;
 use crate::context::{Context, LoggedIn, Run};
 use crate::mechanism::parse_key_type_name;
 use crate::output::{CommandResult, Failure, Output, failure, usage};
@@ -17,6 +18,7 @@ use strongroom_crypto::{Curve, der};
 use strongroom_model::Id;
 use strongroom_model::key_change::KeyChange;
 use strongroom_model::mechanism::all;
+use strongroom_model::object::attribute::USAGES;
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
     KNOWN_ATTRIBUTES,
@@ -31,6 +33,7 @@ use strongroom_operations::key::names;
 use strongroom_operations::key::namesakes::read_source;
 use strongroom_operations::key::state::{AttributeReader, read_attribute};
 use strongroom_operations::parameters::{find_mechanism as mechanism, hex};
+use strongroom_protocol::admin::outdated::Risk;
 
 /// The DER tag of PrintableString (X.680 §8.6).
 const PRINTABLE_STRING_TAG: u8 = 0x13;
@@ -294,6 +297,9 @@ Code::KeyChanged => build_rotated_key_error(&self.key),
         );
         Ok(match selection {
             Some(selection) => selection.add_versions_to_output(output),
+            None if USAGES.contains(&wanted.0) && wanted.1 == Value::Bool(false) => {
+                warn_about_outdated_members(context, Risk::WithdrawnUsages, output)
+            }
             None => output,
         })
     }

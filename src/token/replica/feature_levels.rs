@@ -16,8 +16,10 @@ use strongroom_store::{ReadRecords, RecordKind, WriteTransaction};
 pub const REVOCATION_LEVEL: u32 = 1;
 /// From this level on, officers' quorums, closed keys and second factors are enforced.
 pub const TWO_PERSON_CONTROL_LEVEL: u32 = 2;
+/// From this level on, a usage that its owner has turned off stays off in every revision of the key.
+pub const WITHDRAWN_USAGES_LEVEL: u32 = 3;
 /// The level of this build. Add one when a build begins to enforce a restriction that earlier builds ignore.
-pub const FEATURE_LEVEL: u32 = TWO_PERSON_CONTROL_LEVEL;
+pub const FEATURE_LEVEL: u32 = WITHDRAWN_USAGES_LEVEL;
 
 /// The row of the token file that holds the cache, as a JSON object.
 const CACHE_ROW_NAME: &str = "member-levels";

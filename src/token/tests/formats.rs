@@ -2,7 +2,7 @@
 
 use super::members::{drain_outbox, found_test_cluster};
 use super::*;
-use crate::replica::feature_levels::{FEATURE_LEVEL, REVOCATION_LEVEL, save_cached};
+use crate::replica::feature_levels::{REVOCATION_LEVEL, TWO_PERSON_CONTROL_LEVEL, save_cached};
 use crate::replica::formats::{are_raised, raise_formats};
 use strongroom_store::FORMAT_MARKER_ID;
 
@@ -33,7 +33,7 @@ fn formats_are_raised_only_when_every_member_has_reported_the_level() {
         report(level).unwrap();
         assert_eq!(store.write(raise_formats), Err(Error::ActionProhibited), "level {level}");
     }
-    report(FEATURE_LEVEL).unwrap();
+    report(TWO_PERSON_CONTROL_LEVEL).unwrap();
     let failed = store.write(|change| raise_formats(change).and(Err::<(), _>(Error::FunctionCanceled)));
     assert_eq!(failed, Err(Error::FunctionCanceled));
     assert_eq!(
@@ -53,7 +53,7 @@ fn formats_are_raised_only_when_every_member_has_reported_the_level() {
 
     // A host that joins later has the marker before its first sync, and blocks nothing while its level is unknown.
     let (_directory, third) = join(&token, "three");
-    assert_eq!((file_format(&third), token.level_required_to_join()), (5, Ok(FEATURE_LEVEL)));
+    assert_eq!((file_format(&third), token.level_required_to_join()), (5, Ok(TWO_PERSON_CONTROL_LEVEL)));
     drain_outbox(&token);
     store.write(raise_formats).unwrap();
     assert!(drain_outbox(&token).is_empty());
