@@ -313,17 +313,34 @@ fn set_validity(
 }
 
 /// Asks for confirmation at the terminal. Scripts pass --yes instead.
-fn confirm_deletion(what: &str) -> Result<(), Failure> {
+fn confirm_deletion(what: &str, warnings: &[String]) -> Result<(), Failure> {
     if !prompt::is_interactive() {
         return Err(Failure::new("Nothing was deleted: there is no terminal to ask for confirmation.")
             .hint("pass --yes to confirm."));
     }
-    let question =
-        format!("Delete {what} permanently? Data that it encrypted can no longer be decrypted. Type yes: ");
+    let warnings: String = warnings.iter().map(|warning| format!("{warning}\n")).collect();
+    let question = format!(
+        "{warnings}Delete {what} permanently? Data that it encrypted can no longer be decrypted. Type yes: "
+    );
     match &*prompt::prompt_line(question) {
         "yes" => Ok(()),
         _ => Err(Failure::new("Nothing was deleted.")),
     }
+}
+
+/// Returns a warning for each of these keys that an officer trusts.
+fn describe_lasting_trust(session: &Session, keys: &[Handle]) -> Result<Vec<String>, Failure> {
+    let mut warnings = Vec::new();
+    for key in keys {
+        if session.attributes(*key, vec![CKA_TRUSTED])?.first() == Some(&Ok(Value::Bool(true))) {
+            let id = read_text_attribute(session, *key, CKA_UNIQUE_ID)?;
+            warnings.push(format!(
+                "Copies of the trusted key {id} stay trusted after its deletion. An officer ends that, also afterwards, with \
+                 `strongroom key set-attribute {id} --name trusted --value false`."
+            ));
+        }
+    }
+    Ok(warnings)
 }
 
 fn delete_key(
@@ -334,14 +351,15 @@ fn delete_key(
     yes: bool,
 ) -> CommandResult {
     let public_keys = if with_public { public_keys_of(session, &selected.keys)? } else { Vec::new() };
+    let keys = [&selected.keys[..], &public_keys].concat();
+    let trust_warnings = describe_lasting_trust(session, &keys)?;
     if !yes {
-        confirm_deletion(&selected.display_names(key))?;
+        confirm_deletion(&selected.display_names(key), &trust_warnings)?;
     }
     let (destroyed, remaining): (Vec<_>, Vec<_>) = build_version_rows(session, selected.keys[0])?
         .into_iter()
         .partition(|row| selected.keys.contains(&row.handle));
     let is_public = selected.class == Value::Ulong(CKO_PUBLIC_KEY);
-    let keys = [&selected.keys[..], &public_keys].concat();
     let halves =
         OtherHalves::find(session, &selected.keys, &selected.class, |half| !public_keys.contains(&half));
     let ids = keys
@@ -352,6 +370,7 @@ fn delete_key(
     let confirmation = Confirmation::wait(&deleted, || session.unconfirmed_members())
         .map_err(|error| explain_key_change_error(session, selected.keys[0], error, key))?;
     queue_notice(format!("Deleted IDs, which `backup restore --only-key` takes: {}.", ids.join(", ")));
+    trust_warnings.into_iter().filter(|_| yes).for_each(queue_notice);
     halves.report("");
     let public = match public_keys.len() {
         0 => String::new(),

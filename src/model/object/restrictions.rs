@@ -26,6 +26,7 @@ mod limits;
 mod owners;
 #[cfg(test)]
 mod tests;
+mod trust;
 mod usages;
 
 pub use history::ListedVersion;

@@ -294,6 +294,7 @@ impl Token {
             for object in seen {
                 let id = object.load_unchanged_record(change)?.ok_or(Error::ObjectHandleInvalid)?.header.id;
                 restrictions::record_versions_of(change, object, owner_of(object))?;
+                trusted::remember_trusted_content(change, object)?;
                 change.remove(RecordKind::Object, id)?;
                 change.audit(access.login, PendingAuditEntry::of(Event::Destroy).object(id))?;
             }

@@ -16,7 +16,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::changes::with_attribute_values;
 use crate::objects::session_copies::fingerprint_key;
-use crate::objects::sharing;
+use crate::objects::{restrictions, sharing};
 use crate::policy::{self, Operation, attacks};
 use crate::records::login::check_login_valid;
 use crate::records::marks::Mark;
@@ -77,6 +77,35 @@ pub(super) fn record_trust_in_content(change: &mut WriteTransaction<'_>, object:
     let fingerprint = object.content_fingerprint(&fingerprint_key(change));
     let (mark, is_withdrawn) = (Mark::DistrustedContent(&fingerprint), !object.flag(CKA_TRUSTED));
     if mark.is_on(change)? == is_withdrawn { Ok(()) } else { mark.switch(change, is_withdrawn) }
+}
+
+/// Call this when an object is deleted. The copies of a trusted one stay trusted, and an officer needs its content to end that.
+pub(super) fn remember_trusted_content(
+    change: &mut WriteTransaction<'_>,
+    found: &DecryptedObject,
+) -> Result<()> {
+    let (id, object) = (found.header.id, found.key.object());
+    if object.is_private() || !object.flag(CKA_TRUSTED) {
+        return Ok(());
+    }
+    let fingerprint = object.content_fingerprint(&fingerprint_key(change));
+    let series = restrictions::first_version_id(object, id).unwrap_or(id);
+    restrictions::update(change, series, |recorded, author| {
+        recorded.record_trusted_content(author, id.0, &fingerprint)
+    })
+}
+
+/// Ends the trust in the copies of a deleted object. Returns false if it is not known to have been trusted.
+fn withdraw_trust_from_deleted(change: &mut WriteTransaction<'_>, id: Id) -> Result<bool> {
+    let all = restrictions::load_all(change)?;
+    let contents: Vec<_> = all.values().flat_map(|recorded| recorded.trusted_contents(id.0)).collect();
+    if contents.is_empty() && Mark::TrustedById(id).read(change)? == 0 {
+        return Ok(false);
+    }
+    contents
+        .into_iter()
+        .try_for_each(|fingerprint| Mark::DistrustedContent(fingerprint).switch(change, true))?;
+    record_trust(change, id, false).map(|()| true)
 }
 
 /// Returns the blind-index term that records whether an officer trusts a key (CKA_TRUSTED). It is stored in the key
@@ -244,11 +273,10 @@ impl Token {
             let note = with_attribute_values(note, &vec![(CKA_TRUSTED, Value::Bool(trusted))]);
             let Some(record) = change.load(RecordKind::Object, id)? else {
                 // The owner must not be able to keep the copies trusted by deleting the original.
-                if trusted || Mark::TrustedById(id).read(change)? == 0 {
+                if trusted || !withdraw_trust_from_deleted(change, id)? {
                     return Err(not_found());
                 }
                 policy::may_access_record(access, Operation::Trust, Id::NONE, true)?;
-                record_trust(change, id, false)?;
                 return change.audit(Some(login), note);
             };
             let owner = record.header.owner;

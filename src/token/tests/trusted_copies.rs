@@ -34,6 +34,10 @@ fn a_stored_copy_loses_its_trust_with_its_original() {
         assert_eq!(are_trusted(), [true; 3]);
         token.destroy(access, original).unwrap();
         assert!(token.object(access, copy).unwrap().flag(CKA_TRUSTED), "a deletion withdraws nothing");
+        assert!(token.set_key_trust(access, id, false).is_err(), "only an officer may");
+        assert!(token.object(access, copy).unwrap().flag(CKA_TRUSTED));
+        elsewhere.set_key_trust(officer, id, false).unwrap();
+        assert!(!token.object(access, copy).unwrap().flag(CKA_TRUSTED));
     }
 }
 
