@@ -17,8 +17,8 @@ use strongroom_client::admin::Session;
 use strongroom_model::Id;
 use strongroom_model::key_change::KeyChange;
 use strongroom_model::object::attribute::{
-    AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED,
-    CKA_STRONGROOM_VERSION,
+    AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES,
+    CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_VERSION,
 };
 use strongroom_model::object::family::{KeyFamily, KeyVersion};
 use strongroom_model::object::{Value, validity};
@@ -343,6 +343,29 @@ fn describe_lasting_trust(session: &Session, keys: &[Handle]) -> Result<Vec<Stri
     Ok(warnings)
 }
 
+/// Returns one ID for each key, because a restore brings all its versions back. It is that of the oldest version, which every
+/// backup of the others has too.
+fn list_ids_for_restore(session: &Session, versions: &[Handle]) -> Result<Vec<String>, Failure> {
+    let mut oldest: Vec<(_, u64, String)> = Vec::new();
+    for version in versions {
+        let kinds = vec![CKA_CLASS, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION, CKA_UNIQUE_ID];
+        let values = session.attributes(*version, kinds)?;
+        let value = |at: usize| values.get(at).cloned().and_then(Result::ok);
+        let text = |at| {
+            Some(String::from_utf8_lossy(value(at)?.bytes()?).into_owned()).filter(|text| !text.is_empty())
+        };
+        let id = text(3).unwrap_or_default();
+        let key = (value(0), text(1).unwrap_or_else(|| id.clone()));
+        let number = if let Some(Value::Ulong(number)) = value(2) { number } else { 1 };
+        match oldest.iter_mut().find(|(other, ..)| *other == key) {
+            Some(known) if number < known.1 => *known = (key, number, id),
+            Some(_) => {}
+            None => oldest.push((key, number, id)),
+        }
+    }
+    Ok(oldest.into_iter().map(|(.., id)| id).collect())
+}
+
 fn delete_key(
     session: &Session,
     key: &str,
@@ -362,10 +385,7 @@ fn delete_key(
     let is_public = selected.class == Value::Ulong(CKO_PUBLIC_KEY);
     let halves =
         OtherHalves::find(session, &selected.keys, &selected.class, |half| !public_keys.contains(&half));
-    let ids = keys
-        .iter()
-        .map(|key| read_text_attribute(session, *key, CKA_UNIQUE_ID))
-        .collect::<Result<Vec<_>, _>>()?;
+    let ids = list_ids_for_restore(session, &keys)?;
     let deleted = selected.revoke(session, KeyChange::Destroy(keys.clone()));
     let confirmation = Confirmation::wait(&deleted, || session.unconfirmed_members())
         .map_err(|error| explain_key_change_error(session, selected.keys[0], error, key))?;

@@ -297,8 +297,8 @@ impl KeyRestore<'_> {
         }
         if versions_to_restore.is_empty() {
             return Err(build_prohibited_error(format_args!(
-                "object {} exists, and no version is missing: use --force to replace it with the one in the \
-                 backup",
+                "object {} exists, and no version is missing, so there is nothing to bring back. --force would undo its \
+                 changes since the backup",
                 self.id
             )));
         }
