@@ -120,8 +120,7 @@ fn build_output(host: &Host<'_>, sentence: String, name: &str, ended: bool, comm
         ),
         (false, _) => format!(
             "Programs that are logged in as {name} stay logged in; `strongroom {command} --end-logins` logs them \
-             out.\nServers that log in again in each new worker, such as nginx and Apache, fail until they have \
-             the new password and are restarted."
+             out.\nA program that starts or reloads, as nginx does with `nginx -s reload`, needs the new password."
         ),
     };
     let data = json!({ "username": name, "logins_ended": ended, "programs": programs });
