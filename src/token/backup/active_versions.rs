@@ -286,7 +286,8 @@ impl ActiveVersions {
         let all: BTreeSet<Id> =
             rotated.map(|(series, _)| series).chain(self.before.keys()).copied().collect();
         let (scopes, mut changed) = (list_index_scopes(change)?, Vec::new());
-        self.flag_objects_with_outdated_attributes(change, &scopes, &is_restored)?;
+        result.notices.suspended =
+            self.flag_objects_with_outdated_attributes(change, &scopes, &is_restored)?;
         for series in all {
             let after = load_version_states(change, &scopes, series)?;
             let restored: BTreeSet<Id> = after.keys().copied().filter(|id| is_restored(*id)).collect();
@@ -316,24 +317,29 @@ impl ActiveVersions {
 
     /// Flags restored objects whose owner changed the key's restrictions (such as a suspension) after the backup was
     /// made. The flag tells later readers that the object's attributes are older than the key's restrictions record.
+    /// Returns those that are suspended only since.
     fn flag_objects_with_outdated_attributes(
         &self,
         change: &mut WriteTransaction<'_>,
         scopes: &[Id],
         is_restored: impl Fn(Id) -> bool,
-    ) -> Result<()> {
-        let none = Restrictions::default();
+    ) -> Result<Vec<String>> {
+        let (none, mut suspended) = (Restrictions::default(), BTreeSet::new());
         for (series, key_restrictions) in restrictions::load_all(change)? {
-            if !key_restrictions.changed_since(self.in_backup.get(&series).unwrap_or(&none)) {
+            let in_backup = self.in_backup.get(&series).unwrap_or(&none);
+            if !key_restrictions.changed_since(in_backup) {
                 continue;
             }
             for header in
                 load_version_headers(change, scopes, series)?.iter().filter(|header| is_restored(header.id))
             {
                 change.add_terms(header.id, header.owner, &[restrictions::reconciled_marker_term()])?;
+                if key_restrictions.is_suspended(header.id.0) && !in_backup.is_suspended(header.id.0) {
+                    suspended.insert(header.id);
+                }
             }
         }
-        Ok(())
+        Ok(format_ids(&suspended))
     }
 }
 

@@ -24,6 +24,8 @@ pub struct RestoreNotices {
     pub locked: Vec<String>,
     /// Restored objects from which an officer has withdrawn trust (`CKA_TRUSTED`).
     pub untrusted: Vec<String>,
+    /// Restored key versions that were not suspended in the backup, and that stay suspended.
+    pub suspended: Vec<String>,
     /// Key versions that are suspended, because their restrictions cannot be read.
     pub unreadable: Vec<String>,
     /// Officers whose lock the restore has lifted, because no other officer could log in.

@@ -7,6 +7,7 @@ mod deliveries;
 mod dry_runs;
 mod keys;
 mod merges;
+mod notices;
 mod officers;
 mod older_builds;
 mod resets;

@@ -260,20 +260,43 @@ pub(super) fn add_restored_clients(
 }
 
 fn add_notice_fields(output: Output, notices: &RestoreNotices) -> Output {
-    let RestoreNotices { keys, dropped, dropped_users, locked, untrusted, unreadable, unlocked, regained } =
-        notices;
+    let RestoreNotices {
+        keys,
+        dropped,
+        dropped_users,
+        locked,
+        untrusted,
+        suspended,
+        unreadable,
+        unlocked,
+        regained,
+    } = notices;
     let output = output.with("keys", json!(keys)).with("dropped", json!(dropped));
     let output = output.with("locked", json!(locked)).with("untrusted", json!(untrusted));
     let output = output.with("regained", json!(regained));
-    let rare =
-        [("dropped_users", dropped_users), ("unreadable", unreadable), ("unlocked", unlocked)].into_iter();
+    let rare = [
+        ("dropped_users", dropped_users),
+        ("suspended", suspended),
+        ("unreadable", unreadable),
+        ("unlocked", unlocked),
+    ]
+    .into_iter();
     rare.filter(|(_, list)| !list.is_empty())
         .fold(output, |output, (name, list)| output.with(name, json!(list)))
 }
 
 fn format_notice_lines(notices: &RestoreNotices) -> Vec<Hint> {
-    let RestoreNotices { keys, dropped, dropped_users, locked, untrusted, unreadable, unlocked, regained } =
-        notices;
+    let RestoreNotices {
+        keys,
+        dropped,
+        dropped_users,
+        locked,
+        untrusted,
+        suspended,
+        unreadable,
+        unlocked,
+        regained,
+    } = notices;
     // A key is unusable after the restore if it is suspended or has no active version. List all such keys, even if
     // there are more than `MAX_LISTED_OBJECTS`.
     let (unusable, working): (Vec<_>, Vec<_>) =
@@ -315,6 +338,13 @@ fn format_notice_lines(notices: &RestoreNotices) -> Vec<Hint> {
     lines.extend(
         unreadable.iter().map(|id| Hint::parse(&strongroom_token::describe_unreadable_restrictions(id))),
     );
+    if !suspended.is_empty() {
+        lines.push(hint!(
+            "These key versions stay suspended, and do not even decrypt or verify: {ids}. Their owners can end that with \
+             `strongroom key resume KEY`.",
+            ids = format_id_list(suspended)
+        ));
+    }
     if !untrusted.is_empty() {
         lines.push(
             format!(
