@@ -26,6 +26,13 @@ impl WriteTransaction<'_> {
     }
 }
 
+impl super::WriteTransaction<'_> {
+    /// Returns the objects that are indexed under this hash of a search term.
+    pub fn find_by_index_entry(&self, entry: &super::IndexEntry) -> Result<Vec<Id>> {
+        super::connection::query_ids(self.connection, "SELECT object FROM terms WHERE term = ?", [entry])
+    }
+}
+
 /// Reads a record and its stored HMAC (digest element) from the `records` table, without verifying them.
 pub(super) fn select_record(
     connection: &Connection,

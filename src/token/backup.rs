@@ -20,6 +20,7 @@ mod details;
 pub mod fuzzing;
 mod key_slots;
 mod merge;
+mod namesakes;
 mod notices;
 mod partial;
 mod public_objects;
@@ -38,6 +39,7 @@ pub use contents::{BackupContents, verify_backup_file};
 pub use create::{BackupDestination, CreatedBackup, StagedBackup};
 pub use decoders::UndecodableRecord;
 pub use details::RestoredObject;
+pub use namesakes::Namesake;
 pub use notices::{RestoreNotices, RestoredKeyNotice};
 pub use restore::{
     BackupInput, ClusterRestoreMode, MergeCounts, RestoreOptions, RestoreOutcome, RestoreScope,

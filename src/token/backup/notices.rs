@@ -1,5 +1,6 @@
 //! Warnings for the operator after a restore: where the token differs from the backup, and what was lost.
 
+use super::namesakes::Namesake;
 use crate::records::class::RecordClass;
 use crate::records::user::ReadUsers;
 use crate::rights::RegainedRight;
@@ -30,6 +31,8 @@ pub struct RestoreNotices {
     pub unreadable: Vec<String>,
     /// Officers whose lock the restore has lifted, because no other officer could log in.
     pub unlocked: Vec<String>,
+    /// For the restore of one key: the other keys that have taken the name of one of its versions.
+    pub namesakes: Vec<Namesake>,
     /// Everything that the token grants now, and did not before.
     pub regained: Vec<RegainedRight>,
 }

@@ -3,6 +3,7 @@
 
 use super::contents::BackupContents;
 use super::details::RestoreDetails;
+use super::namesakes::find_namesake;
 use super::partial::is_awaiting_quorum;
 use super::restore::{
     RestoreOptions, RestoreOutcome, RestoreScope, build_restore_act, build_restore_audit_entry,
@@ -243,6 +244,9 @@ impl KeyRestore<'_> {
             ..RestoreOutcome::default()
         };
         survivors.reapply(change, &|id| ids.contains(&id), &mut restored)?;
+        for row in &in_backup {
+            restored.notices.namesakes.extend(find_namesake(change, row, self.series)?);
+        }
         audit_with_rights(change, officer, audit_entry, &restored.notices.regained)?;
         Ok(restored)
     }

@@ -11,7 +11,7 @@ use strongroom_base::error::Error;
 use strongroom_base::hint::{Hint, hint};
 use strongroom_model::config::ServiceConfig;
 use strongroom_token::backup::{
-    MergeCounts, RestoreNotices, RestoreOutcome, RestoreScope, RestoredKeyNotice, RestoredObject,
+    MergeCounts, Namesake, RestoreNotices, RestoreOutcome, RestoreScope, RestoredKeyNotice, RestoredObject,
 };
 use strongroom_token::{Client, Token};
 
@@ -269,11 +269,13 @@ fn add_notice_fields(output: Output, notices: &RestoreNotices) -> Output {
         suspended,
         unreadable,
         unlocked,
+        namesakes,
         regained,
     } = notices;
     let output = output.with("keys", json!(keys)).with("dropped", json!(dropped));
     let output = output.with("locked", json!(locked)).with("untrusted", json!(untrusted));
     let output = output.with("regained", json!(regained));
+    let output = if namesakes.is_empty() { output } else { output.with("namesakes", json!(namesakes)) };
     let rare = [
         ("dropped_users", dropped_users),
         ("suspended", suspended),
@@ -295,6 +297,7 @@ fn format_notice_lines(notices: &RestoreNotices) -> Vec<Hint> {
         suspended,
         unreadable,
         unlocked,
+        namesakes,
         regained,
     } = notices;
     // A key is unusable after the restore if it is suspended or has no active version. List all such keys, even if
@@ -338,6 +341,14 @@ fn format_notice_lines(notices: &RestoreNotices) -> Vec<Hint> {
     lines.extend(
         unreadable.iter().map(|id| Hint::parse(&strongroom_token::describe_unreadable_restrictions(id))),
     );
+    for Namesake { restored, other } in namesakes {
+        lines.push(hint!(
+            "Warning: {restored} has the label or the CKA_ID of the key {other}, so that name now finds both. Their owner \
+             renames one: `strongroom key set-attribute {restored} --name label --value NAME`.",
+            restored,
+            other
+        ));
+    }
     if !suspended.is_empty() {
         lines.push(hint!(
             "These key versions stay suspended, and do not even decrypt or verify: {ids}. Their owners can end that with \
