@@ -13,8 +13,8 @@
 //!
 //! 1. Add a row to [`RESTRICTION_RULES`]. The owner's changes of that attribute are then recorded, merged, applied to every
 //!    version, and compared after a restore.
-//! 2. Enforce the attribute where a key is used (`Token::check_key_use`), and teach `find_rights` in
-//!    `token/backup/tests/withdrawals/` to observe it. That test fails until it can.
+//! 2. Enforce the attribute where a key is used (`Token::check_key_use`), and give it a `strict_value` in
+//!    `token/backup/tests/withdrawals/rows.rs`. That test fails until it has one, and then tries it against every restore.
 //! 3. Raise `FEATURE_LEVEL` (`token/replica/feature_levels.rs`), and let the command name the members below it. Older releases
 //!    keep and merge statements of any kind, but enforce only those that they know.
 
@@ -92,6 +92,11 @@ const RESTRICTION_RULES: &[RestrictionRule] = &[
 /// versions of a rotated key.
 pub fn is_restriction(kind: AttributeType) -> bool {
     RESTRICTION_RULES.iter().any(|rule| rule.kind == kind)
+}
+
+/// Returns the attributes for which [`is_restriction`] is true.
+pub fn list_restrictions() -> impl Iterator<Item = AttributeType> {
+    RESTRICTION_RULES.iter().map(|rule| rule.kind)
 }
 
 impl RestrictionRule {

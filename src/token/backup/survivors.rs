@@ -32,7 +32,7 @@ use strongroom_model::object::Value;
 use strongroom_model::object::restrictions::MergeAuthority;
 use strongroom_store::{ReadRecords, RecordKind, RecordRow, RowFingerprint, WriteTransaction};
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RestorePath {
     Whole,
     User,

@@ -18,6 +18,7 @@ mod site;
 mod undecodable_records;
 mod unreadable_restrictions;
 mod usages;
+mod withdrawals;
 
 use super::super::tests::reset::{OfflineAttacker, QUORUM, fixture_with_objects};
 use super::super::tests::{
@@ -107,7 +108,7 @@ impl BackupFixture {
         file
     }
 
-    /// Restores a backup, and returns the outcome without the per-object details.
+    /// Restores a backup, and returns the outcome without the details and rights of each object.
     pub(crate) fn restore(
         &self,
         token: &Token,
@@ -116,7 +117,8 @@ impl BackupFixture {
         force: bool,
     ) -> Result<RestoreOutcome> {
         let restored = self.restore_with_details(token, file, scope, force)?;
-        Ok(RestoreOutcome { details: details::RestoreDetails::default(), ..restored })
+        let notices = RestoreNotices { regained: Vec::new(), ..restored.notices };
+        Ok(RestoreOutcome { details: details::RestoreDetails::default(), notices, ..restored })
     }
 
     pub(crate) fn restore_with_details(

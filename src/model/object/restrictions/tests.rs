@@ -1,5 +1,7 @@
 //! Tests of how restrictions are merged and applied.
 
+mod search;
+
 use super::*;
 use proptest::prelude::*;
 
