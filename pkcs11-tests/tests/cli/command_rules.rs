@@ -7,6 +7,7 @@ mod exact_input;
 mod issuers;
 mod names;
 mod replaced_files;
+mod returning_rights;
 
 use crate::options::cases::{Case, load_cases};
 use crate::options::sandbox::{Sandbox, fixture};

@@ -1,0 +1,107 @@
+//! What the command says about rights that return, or that outlive a deletion. The token's own tests try every combination.
+
+use super::Sandbox;
+use pkcs11_tests::cli::assert_contains;
+use serde_json::json;
+
+const RESTORE: &str = "backup restore b --recovery-key r.key";
+const REPLICATE: &str = "STRONGROOM_DESTINATION_PIN=user-1234 strongroom key replicate web --to-slot 1";
+
+/// Returns a token with the crypto users `user` and bob, and the key `web`. After `set_up`, it was backed up to `b`, and cloned to
+/// slot 1.
+fn back_up_after(set_up: &str) -> Sandbox {
+    let sandbox = Sandbox::empty();
+    sandbox.output(&format!(
+        r#"printf '[[slot]]\nid = %s\npath = "token.%s"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n' 0 db 1 clone >config.toml
+        strongroom init; strongroom user create bob; strongroom key create web; echo data >f
+        {set_up}"#
+    ));
+    sandbox.output(&format!(
+        "strongroom backup recovery-key generate --out r.key | sed -n 1p >recipient
+        strongroom backup create --recipient $(cat recipient) --out b; strongroom --slot 1 {RESTORE} --new-cluster"
+    ));
+    sandbox
+}
+
+fn find_id(sandbox: &Sandbox, key: &str) -> String {
+    sandbox.json(&format!("key info {key}"))["id"].as_str().expect("an ID").to_owned()
+}
+
+fn signs(sandbox: &Sandbox, options: &str) -> bool {
+    sandbox.run(&format!("strongroom crypto sign web f --out /dev/null {options}")).succeeded
+}
+
+#[test]
+fn a_dry_run_and_the_rollback_name_a_returning_officer_user_and_owner() {
+    let sandbox = back_up_after("strongroom user create mal --role CO");
+    let id = find_id(&sandbox, "web");
+    sandbox.output(
+        "strongroom key transfer web --to bob; strongroom user delete mal; strongroom user create carol",
+    );
+    sandbox.output("strongroom user delete user");
+    assert_contains(&sandbox.run(&format!("strongroom {RESTORE}")).stderr, "--dry-run");
+
+    let preview = sandbox.output(&format!("strongroom {RESTORE} --dry-run"));
+    for line in [
+        "officer mal",
+        "crypto user user",
+        &format!("user's ownership of {id}"),
+        "backup: carol",
+        "needs --force",
+    ] {
+        assert_contains(&preview, line);
+    }
+    let preview = sandbox.json(&format!("{RESTORE} --dry-run"));
+    assert!(!sandbox.output("strongroom user list").contains("mal"));
+
+    let restored = sandbox.json(&format!("{RESTORE} --force"));
+    assert_eq!(restored["regained"], preview["regained"]);
+    let owner = json!({ "right": "owner", "id": id, "user": "user", "attribute": null });
+    assert!(restored["regained"].as_array().expect("a list").contains(&owner), "{restored}");
+    let log = sandbox.output("strongroom audit list --event restore --json --user so");
+    assert_contains(&log, &format!("owner {id} user"));
+}
+
+#[test]
+fn a_usage_stays_off_after_a_rollback() {
+    let sandbox = back_up_after("");
+    sandbox.output(&format!(
+        "strongroom key set-attribute web --name sign --value false; strongroom {RESTORE} --force"
+    ));
+    assert!(!signs(&sandbox, "") && signs(&sandbox, "--slot 1"));
+    sandbox.output(REPLICATE);
+    assert!(!signs(&sandbox, "--slot 1"));
+}
+
+#[test]
+fn a_suspension_reaches_a_clone_after_a_drill() {
+    let sandbox = back_up_after("");
+    sandbox.output(
+        "strongroom --slot 1 key suspend web; strongroom --slot 1 key resume web; strongroom key suspend web",
+    );
+    assert_contains(&sandbox.output(REPLICATE), "web has new restrictions there now");
+    assert!(!signs(&sandbox, "--slot 1"));
+}
+
+#[test]
+fn the_trust_in_a_deleted_key_can_be_ended_as_the_deletion_says() {
+    let sandbox = back_up_after("strongroom key create partner");
+    let id = find_id(&sandbox, "partner --class public");
+    sandbox.output(&format!("strongroom key set-attribute {id} --name trusted --value true"));
+    let deleted = sandbox.run(&format!("strongroom key delete {id} --class public --yes")).stderr;
+    let command = format!("strongroom key set-attribute {id} --name trusted --value false");
+    assert_contains(&deleted, &command);
+    sandbox.output(&command);
+}
+
+#[test]
+fn each_id_that_a_deletion_prints_restores_a_key_and_a_taken_name_is_reported() {
+    let sandbox = back_up_after("strongroom key rotate web --retire-now");
+    let deleted = sandbox.run("strongroom key delete web --with-public --yes").stderr;
+    let ids = deleted.split_once("takes: ").expect("the IDs").1.split_once('.').expect("a sentence").0;
+    let [private, public] = ids.split(", ").collect::<Vec<_>>()[..] else { panic!("{deleted}") };
+    sandbox.output(&format!("strongroom key create web; strongroom {RESTORE} --only-key {public}"));
+    let restored = sandbox.output(&format!("strongroom {RESTORE} --only-key {private}"));
+    assert_contains(&restored, "Restored 2 objects");
+    assert_contains(&restored, "that name now finds both");
+}
