@@ -150,7 +150,13 @@ impl Case {
             // Some withdrawals, such as a suspension, forbid a rotation.
             History::RotatedAfterwards => drop(owner.token.rotate_routinely(owner.access(), owner.key("k"))),
             History::DeletedAfterwards => {
-                let all = owner.token.find(owner.access(), &vec![(cryptoki_sys::CKA_CLASS, Value::Ulong(self.row.make_key().class()))]).unwrap();
+                let all = owner
+                    .token
+                    .find(
+                        owner.access(),
+                        &vec![(cryptoki_sys::CKA_CLASS, Value::Ulong(self.row.make_key().class()))],
+                    )
+                    .unwrap();
                 owner.token.destroy_all(owner.access(), &all).unwrap();
             }
             _ => {}

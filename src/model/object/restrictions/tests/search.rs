@@ -76,7 +76,8 @@ impl Site {
             record: Restrictions::default(),
             versions: vec![FIRST],
             known: BTreeSet::new(),
-            lifted: BTreeSet::new(), suspended_as_stolen: BTreeSet::new(),
+            lifted: BTreeSet::new(),
+            suspended_as_stolen: BTreeSet::new(),
         }
     }
 
@@ -202,7 +203,9 @@ impl Site {
                     self.lifted.insert((one.name, (!is_whole).then_some(active.id)));
                 }
                 let is_resumed = |(_, id): &&(_, RawId)| right == Right::Use && (for_all || *id == active.id);
-                self.lifted.extend(self.suspended_as_stolen.iter().filter(is_resumed).map(|(name, id)| (*name, Some(*id))));
+                self.lifted.extend(
+                    self.suspended_as_stolen.iter().filter(is_resumed).map(|(name, id)| (*name, Some(*id))),
+                );
                 if !self.works(right, active) {
                     return Err("the owner cannot lift it".into());
                 }
