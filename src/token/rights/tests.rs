@@ -17,7 +17,7 @@ fn recorded_end_date(date: &[u8; 8]) -> Limits {
     let mut restrictions = Restrictions::default();
     let author = StatementAuthor { host: [9; 16], now: 0 };
     restrictions.record_changes(author, &vec![(CKA_END_DATE, Value::Date(Some(*date)))], None);
-    Limits::recorded(&restrictions, KEY.0, KEY.0, false)
+    Limits::recorded(&restrictions, KEY.0, KEY.0, Some(false))
 }
 
 fn build_rights() -> Rights {

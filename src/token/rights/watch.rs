@@ -169,7 +169,7 @@ impl Rights {
         restrictions: &Restrictions,
     ) -> Result<()> {
         let recorded =
-            Limits::recorded(restrictions, id.0, series.0, view.as_ref().is_some_and(|view| view.is_retired));
+            Limits::recorded(restrictions, id.0, series.0, view.as_ref().map(|view| view.is_retired));
         let last_recipients = restrictions.last_recipients(id.0).map(Id).collect();
         let mut stored = None;
         if let Some(ObjectView { mut rights, object, is_reconciled, .. }) = view {

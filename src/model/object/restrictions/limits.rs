@@ -48,19 +48,24 @@ impl Limits {
     }
 
     /// Returns the limits that are known of the version `id` without decrypting it. `series` is the key's first version, and
-    /// `is_retired` is what the header of the version's record says.
-    pub fn recorded(restrictions: &Restrictions, id: RawId, series: RawId, is_retired: bool) -> Limits {
+    /// `is_retired` is what the header of the version's record says, if the token has that record.
+    pub fn recorded(
+        restrictions: &Restrictions,
+        id: RawId,
+        series: RawId,
+        is_retired: Option<bool>,
+    ) -> Limits {
         let active = restrictions.active_record_for(id);
         let number = (id == series)
             .then_some(1)
             .or(active.filter(|active| active.version == id).map(|active| active.number))
             .or_else(|| Some(restrictions.listed_version(id)?.number));
-        // A version that is no longer listed is an old one.
-        let known_or_old = number.unwrap_or(0);
+        // A version that exists and is not listed is an old one. One that the token has never heard of is new.
+        let position = number.unwrap_or(if is_retired.is_some() { 0 } else { u64::MAX });
         let stage = match active.filter(|active| active.version != id) {
-            Some(active) if known_or_old < active.ended_below => Stage::Ended,
-            Some(active) if known_or_old <= active.number => Stage::Retired,
-            _ if is_retired || restrictions.is_marked_retired(id) => Stage::Retired,
+            Some(active) if position < active.ended_below => Stage::Ended,
+            Some(active) if position <= active.number => Stage::Retired,
+            _ if is_retired == Some(true) || restrictions.is_marked_retired(id) => Stage::Retired,
             _ => Stage::Current,
         };
         let value = |rule| Some(restrictions.value(rule, id)?.to_vec());

@@ -72,3 +72,14 @@ fn only_who_may_replace_the_key_at_the_clone_restricts_it_there() {
     let bob = Site { login: log_in_user(&there.token, "bob"), token: there.token };
     assert!(encrypts(&bob, "k"));
 }
+
+#[test]
+fn routine_rotations_and_their_replication_bring_back_no_right() {
+    let (fixture, (_directory, config)) = (BackupFixture::new(), create_empty_host());
+    let here = Site::with_key(&fixture, make_aes_key("k", true));
+    let there = here.clone_into(config);
+    for rotate in [Token::rotate_routinely, Token::rotate_routinely, Token::rotate] {
+        rotate(&here.token, here.access(), here.key("k")).unwrap();
+        assert_eq!(here.replicate_to(&there).unwrap().regained, []);
+    }
+}
