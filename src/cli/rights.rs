@@ -1,5 +1,7 @@
 //! Words the rights that a restore or a replication has brought back.
 
+use crate::wording::format_count;
+use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::printable;
 use strongroom_token::rights::{RegainedRight, RightKind};
 
@@ -9,13 +11,32 @@ const MAX_LISTED_PER_KIND: usize = 20;
 /// Returns `heading` and a line for each right, or nothing if there are no rights. They are sorted by kind.
 pub(crate) fn format_rights(heading: &str, regained: &[RegainedRight]) -> Option<String> {
     let mut lines = vec![heading.to_owned()];
-    for kind in regained.chunk_by(|one, next| one.right == next.right) {
+    // A new password can re-encrypt all objects of its user, which an officer cannot tell from other changes.
+    let with_password = regained.iter().filter(|one| one.right == RightKind::Password);
+    let with_password: BTreeSet<_> = with_password.filter_map(|one| one.user.as_deref()).collect();
+    let mut reencrypted = BTreeMap::<&str, usize>::new();
+    let mut listed = Vec::new();
+    for one in regained {
+        match one
+            .user
+            .as_deref()
+            .filter(|user| one.right == RightKind::Revision && with_password.contains(user))
+        {
+            Some(user) => *reencrypted.entry(user).or_default() += 1,
+            None => listed.push(one),
+        }
+    }
+    for kind in listed.chunk_by(|one, next| one.right == next.right) {
         lines.extend(kind.iter().take(MAX_LISTED_PER_KIND).map(|one| format!("  {}", describe(one))));
         if let Some(more @ 1..) = kind.len().checked_sub(MAX_LISTED_PER_KIND) {
             lines
                 .push(format!("  … and {more} more of this kind: --json and the audit entry list them all."));
         }
     }
+    lines.extend(reencrypted.into_iter().take(MAX_LISTED_PER_KIND).map(|(user, count)| {
+        let (objects, user) = (format_count(count, "object"), printable(user));
+        format!("  another revision of {objects}, perhaps only because of the password; {user} can check their usages and dates")
+    }));
     (!regained.is_empty()).then(|| lines.join("\n"))
 }
 
@@ -61,5 +82,23 @@ mod tests {
         assert_eq!(lines.len(), 23);
         assert!(lines[21].contains("9980 more") && lines[22].ends_with("trust in 7"), "{text}");
         assert_eq!(format_rights("Heading:", &[]), None);
+    }
+
+    #[test]
+    fn revisions_that_a_new_password_explains_take_one_line() {
+        let right = |right, user: &str| RegainedRight {
+            right,
+            id: "7".into(),
+            user: Some(user.into()),
+            attribute: None,
+        };
+        let mut regained = vec![right(RightKind::Password, "alice")];
+        regained.extend(vec![right(RightKind::Revision, "alice"); 30]);
+        regained.push(right(RightKind::Revision, "bob"));
+        let text = format_rights("Heading:", &regained).unwrap();
+        assert!(
+            text.lines().count() == 4 && text.contains("only bob") && text.contains("30 objects"),
+            "{text}"
+        );
     }
 }
