@@ -145,7 +145,8 @@ impl Token {
                 )));
             }
             let present = change.user(id)?.is_some();
-            if present && !force {
+            let needs_force = present && !force;
+            if needs_force && !dry_run {
                 return Err(Error::ActionProhibited.because(format_args!(
                     "{name} already exists: use --force to replace the user and all their objects with those in \
                      the backup"
@@ -169,7 +170,8 @@ impl Token {
                     .because(format_args!("another user named {name} now exists: delete that user first")));
             }
             let own;
-            (restored, own) = user_records.restore_objects(change, &mut importer, user, force)?;
+            (restored, own) = user_records.restore_objects(change, &mut importer, user, force || needs_force)?;
+            restored.needs_force = needs_force;
             survivors.reapply(change, &|one| one == id || own.contains(&one), &mut restored)?;
             restored.notices.dropped = notices::find_dropped_objects(&removed, own);
             restored.details.add_user(change, id, policy)?;

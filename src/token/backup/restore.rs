@@ -94,7 +94,7 @@ pub struct RestoreOutcome {
     /// Details of what a single-user or single-key restore brought back into an existing token.
     pub details: RestoreDetails,
     pub notices: RestoreNotices,
-    /// For a dry run of a whole restore: whether the restore itself would be refused without `force`.
+    /// For a dry run: whether the restore itself would be refused without `force`.
     pub needs_force: bool,
     /// With `with_clients`: the names of the enrolled clients.
     pub clients: Vec<String>,

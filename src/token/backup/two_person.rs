@@ -93,11 +93,17 @@ impl Token {
                 affected.push(key);
             }
         }
-        if change.is_preview() {
-            return Ok(None);
-        }
         affected.iter().try_for_each(|key| closed::record_generation(change, &key.record.header))?;
         let authority = closed::with_approvers_of(change, Authority::officers(change)?, &affected)?;
+        if change.is_preview() {
+            if !authority.is_empty() {
+                log::warn!("the restore itself needs approval: request it without --dry-run");
+            }
+            for key in &affected {
+                log::warn!("the restore would destroy or change the closed key {}", key.record.header.id);
+            }
+            return Ok(None);
+        }
         self.require_approval(change, Some(officer), &authority, &act)
     }
 }

@@ -193,7 +193,12 @@ impl KeyRestore<'_> {
         let named = self.rows.iter().find(|row| row.record.header.id == self.id);
         let owner = named.ok_or_else(|| build_no_such_object_error(self.id))?.record.header.owner;
         self.check_owner_unchanged(change, owner)?;
-        let (mut ids, replaced) = self.find_versions_to_restore(change, force)?;
+        let (mut ids, replaced) = match self.find_versions_to_restore(change, force) {
+            Err(error) if error == Error::ActionProhibited && change.is_preview() => {
+                self.find_versions_to_restore(change, true)?
+            }
+            found => found?,
+        };
         let restore = RestoreInputs {
             distrusted: Some(&self.distrusted),
             restrictions: &self.restriction_rows,
@@ -241,6 +246,7 @@ impl KeyRestore<'_> {
         let mut restored = RestoreOutcome {
             objects: ids.len() as u64,
             details: restore_details,
+            needs_force: replaced && !force,
             ..RestoreOutcome::default()
         };
         survivors.reapply(change, &|id| ids.contains(&id), &mut restored)?;

@@ -40,7 +40,7 @@ impl RestoreReport {
                 "Nothing was changed. This slot has no token to compare with, so whatever was withdrawn after the backup \
                  would return unnamed."
             }
-            (_, true) => "Nothing was changed. The token has changed since the backup, so the restore itself needs --force.",
+            (_, true) => "Nothing was changed. The restore itself needs --force, because it overwrites what the token has now.",
             _ => "Nothing was changed.",
         }
         .into();

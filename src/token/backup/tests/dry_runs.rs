@@ -44,3 +44,22 @@ fn a_dry_run_on_a_new_host_creates_no_file() {
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
     assert_eq!(fixture.restore(&token, &file, RestoreScope::Whole, false), Ok(outcome));
 }
+
+#[test]
+fn a_dry_run_for_an_existing_user_or_key_needs_no_force() {
+    let fixture = BackupFixture::new();
+    let site = Site::with_key(&fixture, make_aes_key("k", true));
+    let (file, officer) = (fixture.back_up(&site.token), log_in_officer(&site.token));
+    for scope in
+        [RestoreScope::User("alice"), RestoreScope::Key(find_object_id(&site.token, &site.login, "k"))]
+    {
+        let [plain, forced] = [false, true].map(|force| {
+            let options = RestoreOptions { force, dry_run: true, ..RestoreOptions::default() };
+            let access = read_write_access(&officer);
+            site.token
+                .restore_backup(access, &file, &fixture.secrets, scope, options, &mut ignore_progress())
+                .unwrap()
+        });
+        assert_eq!(plain, RestoreOutcome { needs_force: true, ..forced });
+    }
+}
