@@ -143,6 +143,6 @@ pub(crate) fn replicate_user(
 }
 
 pub(crate) fn add_regained_rights(output: Output, regained: &[RegainedRight]) -> Output {
-    let text = format_rights("The clone now grants these rights too:", regained);
+    let text = format_rights("These rights are new at the clone:", regained);
     text.into_iter().fold(output.with("regained", json!(regained)), Output::append_line)
 }

@@ -75,11 +75,6 @@ impl RightKind {
             RightKind::Object => "object",
         }
     }
-
-    /// Returns whether this says only that an account or an object exists.
-    pub(crate) fn is_existence(self) -> bool {
-        matches!(self, RightKind::Officer | RightKind::Auditor | RightKind::User | RightKind::Object)
-    }
 }
 
 impl Serialize for RightKind {

@@ -105,7 +105,7 @@ pub struct Replication {
     pub outcomes: Vec<ImportOutcome>,
     /// If nothing was copied: the keys that have new restrictions at the destination.
     pub restricted: Vec<Id>,
-    /// What the destination grants now and did not before, besides having what was copied.
+    /// What the destination grants now and did not before, besides having the objects that were copied.
     pub regained: Vec<RegainedRight>,
 }
 

@@ -265,7 +265,7 @@ impl Case {
             let is_back = self.history == History::DeletedAfterwards && kind == RightKind::Usage;
             let kind = if is_back { RightKind::Object } else { kind };
             report.regained.iter().any(|one| one.right == kind && one.id == *id)
-                || kind.is_existence() && report.copied.contains(id)
+                || kind == RightKind::Object && report.copied.contains(id)
         })
     }
 }

@@ -6,7 +6,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::objects::{closed, restrictions, trusted};
 use crate::record_import::{ImportOutcome, ImportSource, RecordImporter};
 use crate::records::login::check_login_valid;
-use crate::rights::{RegainedRight, RightsWatch, audit_with_rights};
+use crate::rights::{RegainedRight, RightKind, RightsWatch, audit_with_rights};
 use std::sync::Arc;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
@@ -99,7 +99,7 @@ impl Delivery<'_> {
             }
         }
         let mut regained = watch.finish(change)?;
-        regained.retain(|one| !one.right.is_existence());
+        regained.retain(|one| one.right != RightKind::Object);
         // The restrictions may also have affected a version that was not copied. The last entry takes such rights.
         let mut unaudited = regained.clone();
         let mut entries = self.audit_entries(Event::ReplicatedIn).peekable();

@@ -78,8 +78,7 @@ impl Token {
             {
                 ImportOutcome::Imported => {
                     before.map_or(Ok(()), |before| check_objects_stay_readable(change, &before))?;
-                    let mut regained = watch.finish(change)?;
-                    regained.retain(|one| !one.right.is_existence());
+                    let regained = watch.finish(change)?;
                     audit_with_rights(change, transfer.destination.login, import_note, &regained)?;
                     Ok(regained)
                 }
