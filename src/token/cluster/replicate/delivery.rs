@@ -14,7 +14,7 @@ use strongroom_model::object::restrictions::MergeAuthority;
 use strongroom_model::token::Role;
 use strongroom_store::{ReadRecords, RecordKind, RecordRow, WriteTransaction};
 
-pub(super) struct Delivery<'a> {
+pub(super) struct KeyDelivery<'a> {
     pub copied: Vec<&'a PreparedCopy>,
     /// If nothing is copied: the keys that get new restrictions.
     pub restricted: Vec<Id>,
@@ -28,7 +28,7 @@ impl CloneTransfer<'_> {
         &self,
         copies: &'a [PreparedCopy],
         restriction_rows: &'a [RecordRow],
-    ) -> Result<Delivery<'a>> {
+    ) -> Result<KeyDelivery<'a>> {
         let store = &*self.destination.store;
         let copied: Vec<_> = copies.iter().filter(|copy| copy.result == ImportOutcome::Imported).collect();
         let authority = match self.destination.login.role {
@@ -37,7 +37,7 @@ impl CloneTransfer<'_> {
             _ => MergeAuthority::MayNotLift,
         };
         let mut delivery =
-            Delivery { copied, restricted: Vec::new(), restriction_rows: Vec::new(), authority };
+            KeyDelivery { copied, restricted: Vec::new(), restriction_rows: Vec::new(), authority };
         let keys = copies.iter().map(|copy| &copy.row);
         for (key, row) in restrictions::select_for_keys(store, restriction_rows, keys)? {
             if !delivery.copied.is_empty() {
@@ -66,7 +66,7 @@ impl CloneTransfer<'_> {
     }
 }
 
-impl Delivery<'_> {
+impl KeyDelivery<'_> {
     /// Returns one entry of the kind `event` for each key, with that key's ID.
     pub(super) fn audit_entries(&self, event: Event) -> impl Iterator<Item = (Id, PendingAuditEntry)> {
         let entry = move |id: Id| PendingAuditEntry::of(event).object(id);
