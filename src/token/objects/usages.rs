@@ -7,7 +7,8 @@ use crate::records::object::DecryptedObject;
 use crate::{Access, Token};
 use std::borrow::Cow;
 use strongroom_base::error::Result;
-use strongroom_model::object::{Object, Template, version};
+use strongroom_model::object::attribute::USAGES;
+use strongroom_model::object::{Object, Template, Value, version};
 use strongroom_store::WriteTransaction;
 
 /// States in the key's restrictions which usages `changes` turns off or on.
@@ -39,14 +40,18 @@ impl Token {
         Ok(!is_retired(found) && self.find_other_own_versions(access, found)?.iter().all(is_retired))
     }
 
-    /// Returns the object that `changes` applies to. It differs from `key` if they turn a withdrawn usage on.
+    /// Returns the object that `changes` applies to. It differs from `key` if they turn a usage on while any is withdrawn.
     pub(super) fn prepare_to_lift_usages<'a>(
         &self,
         found: Option<&DecryptedObject>,
         key: &'a Object,
         changes: &Template,
     ) -> Result<Cow<'a, Object>> {
-        let Some(found) = found.filter(|_| changes.iter().any(|(kind, _)| key.is_withdrawn(*kind))) else {
+        let turns_on = USAGES
+            .into_iter()
+            .any(|usage| !key.has_usage(usage) && changes.contains(&(usage, Value::Bool(true))));
+        let has_withdrawals = USAGES.into_iter().any(|usage| key.is_withdrawn(usage));
+        let Some(found) = found.filter(|_| turns_on && has_withdrawals) else {
             return Ok(Cow::Borrowed(key));
         };
         let id = found.header.id;

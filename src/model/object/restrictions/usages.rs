@@ -77,20 +77,20 @@ impl Restrictions {
         binding.map(|one| one.subject.kind)
     }
 
-    /// Returns the version `id` as the rules must see it, when they decide whether `changes` may turn a withdrawn usage on.
+    /// Returns the version `id` as the rules must see it, when they decide whether `changes` may turn a usage on.
     ///
-    /// A usage that was turned off for this very version counts as false, so it returns only where a new one is allowed. That is
-    /// not so for a version that another site made, which may protect data by now, nor for a closed key, whose usages only its
-    /// approvers may take. Those are judged by their attributes.
+    /// Each usage that was turned off for this very version counts as false. So it returns only where a new one is allowed, and
+    /// does not make a related one seem harmless. That is not so for a version that another site made, which may protect data by
+    /// now, nor for a closed key, whose usages only its approvers may take. Those are judged by their attributes.
     pub fn prepare_to_lift(&self, key: &Object, id: RawId, changes: &Template) -> Object {
         let mut before = key.clone();
-        for kind in find_usages_set_to(changes, true).filter(|kind| key.is_withdrawn(*kind)) {
-            before.set_withdrawn(kind, false);
+        for kind in USAGES.into_iter().filter(|kind| key.is_withdrawn(*kind)) {
             let own = RestrictionTarget { kind, user: WILDCARD_ID, version: id };
             if !key.is_closed() && self.statements_for(own).any(|one| one.origin().is_none()) {
                 before.set(kind, Value::Bool(false));
             }
         }
+        find_usages_set_to(changes, true).for_each(|kind| before.set_withdrawn(kind, false));
         before
     }
 }

@@ -107,3 +107,20 @@ fn a_usage_of_one_version_is_not_taken_from_the_others_that_exist() {
     site.set("k", CKA_DECRYPT, false).unwrap();
     assert!(site.can(site.key("k.v2"), CKA_DECRYPT));
 }
+
+#[test]
+fn a_restore_does_not_let_one_withdrawn_usage_justify_another() {
+    let fixture = BackupFixture::new();
+    let mut key = make_aes_key("k", true);
+    [CKA_SIGN, CKA_VERIFY].into_iter().for_each(|usage| key.set(usage, Value::Bool(false)));
+    let site = Site::with_key(&fixture, key);
+    let file = fixture.back_up(&site.token);
+    [CKA_ENCRYPT, CKA_DECRYPT].into_iter().for_each(|usage| site.set("k", usage, false).unwrap());
+    let try_all = |site: &Site| [CKA_DECRYPT, CKA_SIGN].map(|usage| site.set("k", usage, true));
+    assert_eq!(try_all(&site), [Err(Error::AttributeReadOnly), Err(Error::AttributeReadOnly)]);
+    fixture.restore(&site.token, &file, RestoreScope::Whole, true).unwrap();
+    assert_eq!(
+        try_all(&Site::of(site.token)),
+        [Err(Error::AttributeReadOnly), Err(Error::AttributeReadOnly)]
+    );
+}
