@@ -265,6 +265,9 @@ impl Run for SetAttribute {
         let for_all =
             is_restriction(wanted.0) || matches!(wanted.0, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
         let selection = for_all.then(|| self.only.select(&session, &self.key, key)).transpose()?;
+        if USAGES.contains(&wanted.0) {
+            self.only.apply_to(&session)?;
+        }
         let changed = match &selection {
             Some(selection) => selection.change(&session, KeyChange::Modify(vec![wanted.clone()])),
             None => session.modify(key, vec![wanted.clone()]),

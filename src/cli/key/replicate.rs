@@ -159,7 +159,7 @@ pub(crate) fn key(
     if !restricted.is_empty() {
         let has = join_names_with_verb(&restricted, ["has", "have"]);
         lines.push(format!(
-            "{has} new restrictions there now, such as a suspension, a date or a revoked share."
+            "{has} new restrictions there now, such as a suspension, a date, a revoked share or a usage that is off."
         ));
     }
     let data = json!({

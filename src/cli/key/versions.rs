@@ -54,7 +54,7 @@ fn next_text(values: &mut impl Iterator<Item = Result<Value, Error>>) -> Result<
 }
 
 impl VersionScope {
-    fn apply_to(self, session: &Session) -> Result<(), Error> {
+    pub(crate) fn apply_to(self, session: &Session) -> Result<(), Error> {
         if self.only { or_if_unsupported(session.change_one_version(), ()) } else { Ok(()) }
     }
 

@@ -28,6 +28,8 @@ pub(super) struct ChangeCircumstances {
 pub(super) struct ChangePlan {
     /// Whether the key's other versions are changed too.
     pub includes_other_versions: bool,
+    /// Whether a usage that is turned off may bind the versions that another site has made meanwhile.
+    pub binds_later_versions: bool,
     /// Whether the public keys and certificates of the changed versions are changed too.
     pub includes_related_objects: bool,
     /// Whether the audit entries name the other versions. A change of sharing has an entry for each anyway.
@@ -75,6 +77,7 @@ impl ChangeRequest<'_> {
         let concerns_copies = self.changes.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
         ChangePlan {
             includes_other_versions,
+            binds_later_versions: circumstances.applies_to_all && self.changes_usages(),
             includes_related_objects: find_recipient(self.sharing_changes).is_some(),
             audits_other_versions: includes_other_versions && !self.restrictions().is_empty(),
             only_restricts_without_approval: circumstances.is_closed_and_stale,
@@ -112,7 +115,8 @@ mod tests {
         for (name, request, circumstances, expected) in [
             ("a label", &label, all, ""),
             ("trust", &trust, all, "invalidates"),
-            ("a usage", &usage, all, "invalidates"),
+            ("a usage", &usage, all, "later invalidates"),
+            ("one version's usage", &usage, one, "invalidates"),
             ("an end date", &end_date, all, "versions audits invalidates"),
             ("one version's end date", &end_date, one, "invalidates"),
             ("a suspension", &suspension, all, "versions audits invalidates"),
@@ -129,6 +133,7 @@ mod tests {
         ] {
             let expected = ChangePlan {
                 includes_other_versions: expected.contains("versions"),
+                binds_later_versions: expected.contains("later"),
                 includes_related_objects: expected.contains("related"),
                 audits_other_versions: expected.contains("audits"),
                 only_restricts_without_approval: expected.contains("only-restricts"),

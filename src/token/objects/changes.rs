@@ -338,7 +338,7 @@ impl Token {
             // activates another version, a retry then changes that version too.
             let applies_to_all = match applies_to_all {
                 Some(applies_to_all) => applies_to_all,
-                None if !request.affects_all_versions() => false,
+                None if !request.affects_all_versions() && !request.changes_usages() => false,
                 None => *applies_to_all.insert(self.should_apply_change_to_all_versions(access, &found)?),
             };
             let is_closed_and_stale = found.key.is_closed() && self.freshness().stale_reason.is_some();
@@ -402,7 +402,7 @@ impl Token {
         if plan.includes_related_objects {
             others.extend(self.find_related_objects(access, others.iter().chain([&found]))?);
         }
-        let is_only_current = request.changes_usages() && self.is_only_current_version(access, &found)?;
+        let is_only_current = plan.binds_later_versions && self.is_only_current_version(access, &found)?;
         let written = self.write(&*self.store()?, request.durability(access.session), |change| {
             check_login_valid(change, login)?;
             self.apply_trust_rules(change, login, &found, &object, &request.changes)?;

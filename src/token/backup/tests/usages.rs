@@ -124,3 +124,16 @@ fn a_restore_does_not_let_one_withdrawn_usage_justify_another() {
         [Err(Error::AttributeReadOnly), Err(Error::AttributeReadOnly)]
     );
 }
+
+#[test]
+fn a_change_that_is_limited_to_one_version_spares_those_of_another_site() {
+    let fixture = BackupFixture::new();
+    let here = Site::with_key(&fixture, make_aes_key("k", true));
+    let (_directory, config) = create_empty_host();
+    let there = here.clone_into(config);
+    there.token.rotate_routinely(there.access(), there.key("k")).unwrap();
+    here.token.limit_changes_to_one_version(here.access().session);
+    here.set("k", CKA_DECRYPT, false).unwrap();
+    here.replicate_to(&there).unwrap();
+    assert!(there.can(there.key("k"), CKA_DECRYPT) && !there.can(there.key("k.v1"), CKA_DECRYPT));
+}
