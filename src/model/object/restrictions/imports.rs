@@ -124,7 +124,8 @@ impl Restrictions {
         for (statement, record) in rotations {
             let ended_below =
                 |copy: &Restrictions| copy.active_record_for(record.version).map_or(0, |one| one.ended_below);
-            let ended_there = ended_below(other).min(record.number);
+            // That reaches the losers of concurrent rotations, which have the active number, but no version that is made here later.
+            let ended_there = ended_below(other).min(record.number.saturating_add(1));
             if ended_there > ended_below(self) {
                 let value = ActiveVersionRecord { ended_below: ended_there, ..record }.encode();
                 self.add_statement(writer, statement.subject, &value, statement.except);
