@@ -115,8 +115,8 @@ impl Restrictions {
         let mut active = vec![self.active_for(series).unwrap_or(ActiveVersion { number: 1, id: series })];
         active.extend(rotations.iter().filter_map(|(_, record)| self.active_for(record.version)));
         for ActiveVersion { number, id } in active {
-            let is_newly_stolen =
-                (self.compromised_below_for(id)..other.compromised_below_for(id)).contains(&number);
+            let stolen_below = other.compromised_below_for(id);
+            let is_newly_stolen = number < stolen_below && self.compromised_below_for(id) < stolen_below;
             if is_newly_stolen && !self.is_suspended(id) {
                 self.suspend(writer, id);
             }
