@@ -336,7 +336,10 @@ impl Restrictions {
         version: RawId,
         value: &[u8],
     ) {
-        self.except(writer, version, |one| (one.subject.kind, one.subject.user) == (kind, user));
+        // The version's successors inherit an exemption, so it gets none from a statement that says the same.
+        self.except(writer, version, |one| {
+            (one.subject.kind, one.subject.user) == (kind, user) && one.value != value
+        });
         let subject = RestrictionTarget { kind, user, version };
         self.statements.retain(|one| one.subject != subject);
         self.add_statement(writer, subject, value, initial_exempt_versions(kind));

@@ -190,10 +190,6 @@ impl Site {
                     _ if for_all => Scope::All,
                     _ => Scope::Only(vec![active.id]),
                 };
-                // This takes the place of the others for its version. That version's successors are born with the attribute.
-                let replaced =
-                    self.known.iter().filter(|one| one.right == right && matches!(scope, Scope::Only(_)));
-                self.lifted.extend(replaced.map(|one| (one.name, Some(active.id))));
                 self.note_withdrawal(right, scope);
             }
             Step::Lift(right, for_all) => {
