@@ -48,7 +48,7 @@ impl<'a> RightsWatch<'a> {
     }
 
     /// For a restore that deletes all records and stores a backup's: reads the records `ids`, in which the two differ. The others
-    /// come back as they are, so call [`WriteTransaction::keep_earlier_rows`] only once they have.
+    /// are restored unchanged, so call [`WriteTransaction::keep_earlier_rows`] only once they have.
     pub(crate) fn read_replaced(&mut self, change: &mut WriteTransaction<'_>, ids: &[Id]) {
         change.take_earlier_rows();
         for id in ids {

@@ -60,7 +60,7 @@ impl Limits {
             .then_some(1)
             .or(active.filter(|active| active.version == id).map(|active| active.number))
             .or_else(|| Some(restrictions.listed_version(id)?.number));
-        // A version that exists and is not listed is an old one. One that the token has never heard of is new.
+        // A version that exists and is not listed is an old one. One that the token has never received is new.
         let position = number.unwrap_or(if is_retired.is_some() { 0 } else { u64::MAX });
         let stage = match active.filter(|active| active.version != id) {
             Some(active) if position < active.ended_below => Stage::Ended,

@@ -21,16 +21,16 @@ fn a_dry_run_needs_no_force_and_says_what_would_return_and_be_dropped() {
     let file = fixture.back_up(token);
     assert!(!preview(&fixture, token, &file, false).needs_force);
     insert_object(token, site.access(), make_aes_key("later", true)).unwrap();
-    token.create_user(read_write_access(&officer), "newcomer", Role::User, b"pw-newcomer").unwrap();
+    token.create_user(read_write_access(&officer), "carol", Role::User, b"pw-carol").unwrap();
     token.delete_user(read_write_access(&officer), "bob", false).unwrap();
 
     let outcome = preview(&fixture, token, &file, false);
     assert!(outcome.needs_force && !preview(&fixture, token, &file, true).needs_force);
     assert_eq!(outcome.notices.dropped, [find_object_id(token, &site.login, "later").to_string()]);
-    assert_eq!(outcome.notices.dropped_users, ["newcomer"]);
+    assert_eq!(outcome.notices.dropped_users, ["carol"]);
     let [returned] = &outcome.notices.regained[..] else { panic!("{outcome:?}") };
     assert_eq!((returned.right, returned.user.as_deref()), (RightKind::User, Some("bob")));
-    log_in_user(token, "newcomer");
+    log_in_user(token, "carol");
     assert_intact(token);
 }
 

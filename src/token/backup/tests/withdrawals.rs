@@ -56,7 +56,7 @@ fn list_columns() -> Vec<Column> {
     restores.chain(replications.into_iter().flatten()).collect()
 }
 
-/// What the operator is told.
+/// What the command reports.
 #[derive(Default)]
 struct Report {
     regained: Vec<RegainedRight>,
@@ -261,7 +261,7 @@ impl Case {
 
     fn is_named(&self, (id, _): &Right, report: &Report) -> bool {
         self.row.named_as().is_some_and(|kind: RightKind| {
-            // An object that comes back after its deletion brings all its rights.
+            // An object that is restored after its deletion brings all its rights.
             let is_back = self.history == History::DeletedAfterwards && kind == RightKind::Usage;
             let kind = if is_back { RightKind::Object } else { kind };
             report.regained.iter().any(|one| one.right == kind && one.id == *id)
