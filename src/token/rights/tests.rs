@@ -62,7 +62,8 @@ fn stored(rights: &mut Rights) -> &mut StoredRights {
 #[test]
 fn each_difference_that_grants_something_is_named() {
     // Each case changes the earlier state, and leaves the later one as `build_rights` makes it.
-    let cases: &[(&str, fn(&mut Rights))] = &[
+    type Change = fn(&mut Rights);
+    let cases: &[(&str, Change)] = &[
         ("", |_| {}),
         ("user bob", |before| drop(before.accounts.remove(&BOB))),
         ("unlock bob", |before| bob(before).is_locked = true),

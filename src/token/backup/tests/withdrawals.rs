@@ -140,7 +140,9 @@ impl Case {
             }
         }
         if self.history == History::RotatedAtTheClone {
-            (0..2).for_each(|_| drop(clone.token.rotate_routinely(clone.access(), clone.key("k")).unwrap()));
+            for _ in 0..2 {
+                clone.token.rotate_routinely(clone.access(), clone.key("k")).unwrap();
+            }
         }
     }
 

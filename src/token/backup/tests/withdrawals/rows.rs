@@ -164,7 +164,7 @@ impl Withdrawal {
             Withdrawal::TrustInPrivateKey => {
                 token.set_key_trust(officer, find_object_id(token, &alice.login, "k"), false)
             }
-            Withdrawal::TrustInPublicKey => Ok(set_trust_in_public_key(token, false)),
+            Withdrawal::TrustInPublicKey => return set_trust_in_public_key(token, false),
             Withdrawal::Lock => token.lock_user(officer, "bob"),
             Withdrawal::SecondFactor => {
                 let factor = NewSecondFactor { key: Fingerprint([1; 32]), secret: &[1; FACTOR_LENGTH] };
