@@ -30,24 +30,25 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Returns those of `others` that differ from this file's records of the kind `Object`, or that it lacks. Call it before any
+    /// Returns those of `others` that differ from this file's records of the kind `Object`, or that it lacks, each with whether it exists. Call it before any
     /// record is changed.
-    pub fn find_differing_objects(&self, others: &HashMap<Id, RowFingerprint>) -> Result<Vec<Id>> {
-        let mut differing = others.clone();
+    pub fn find_differing_objects(&self, others: &HashMap<Id, RowFingerprint>) -> Result<Vec<(Id, bool)>> {
+        let mut differing: HashMap<Id, bool> = others.keys().map(|id| (*id, false)).collect();
         let mut statement = self
             .connection
             .prepare_cached("SELECT id, element FROM records WHERE kind = ?")
             .map_err(sql_error)?;
         let mut rows = statement.query([RecordKind::Object as u8]).map_err(sql_error)?;
         while let Some(row) = rows.next().map_err(sql_error)? {
+            let Ok(id) = row.get(0).map(Id) else { continue };
             // A damaged row differs.
-            if let (Ok(id), Ok(element)) = (row.get(0).map(Id), row.get::<_, RowFingerprint>(1))
-                && others.get(&id) == Some(&element)
-            {
+            if row.get::<_, RowFingerprint>(1).is_ok_and(|element| others.get(&id) == Some(&element)) {
                 differing.remove(&id);
+            } else if let Some(exists) = differing.get_mut(&id) {
+                *exists = true;
             }
         }
-        Ok(differing.into_keys().collect())
+        Ok(differing.into_iter().collect())
     }
 
     /// Returns a record as its owner wrote it, without the layer of encryption that a restore or an officer's change has added.

@@ -245,9 +245,14 @@ impl Token {
         let mut lines = Vec::new();
         let populate = |change: &mut WriteTransaction<'_>| {
             restored = match &part {
-                None => {
-                    restore_all_records(change, BackupInput { path, secrets }, &contents, true, progress)?
-                }
+                None => restore_all_records(
+                    change,
+                    BackupInput { path, secrets },
+                    &contents,
+                    true,
+                    progress,
+                    &mut |_| {},
+                )?,
                 Some(part) => {
                     let (put, second_pass) =
                         restore_selection(change, BackupInput { path, secrets }, part, progress)?;

@@ -334,14 +334,16 @@ impl Token {
             closed_keys
                 .iter()
                 .try_for_each(|key| closed::record_restored_hosts(change, key.record.header.id))?;
-            let (survivors, objects) = (restore.capture(change, officer)?, notices::list_object_ids(change)?);
+            let (mut survivors, objects) =
+                (restore.capture(change, officer)?, notices::list_object_ids(change)?);
             let mut accounts = notices::list_accounts(change)?;
             change.delete_all_records()?;
             if with_log {
                 change.delete_audit_log()?;
             }
-            let mut restored =
-                restore_all_records(change, BackupInput { path, secrets }, &contents, with_log, progress)?;
+            let (from, on_object) =
+                (BackupInput { path, secrets }, &mut |row: &_| survivors.rights.note_replacement(row));
+            let mut restored = restore_all_records(change, from, &contents, with_log, progress, on_object)?;
             survivors.reapply(change, &|_| true, &mut restored)?;
             restored.notices.dropped =
                 notices::find_dropped_objects(&objects, notices::list_object_ids(change)?);
@@ -466,6 +468,7 @@ pub(super) fn restore_all_records(
     before: &BackupContents,
     with_log: bool,
     progress: &mut dyn FnMut(u64, u64),
+    on_object: &mut dyn FnMut(&RecordRow),
 ) -> Result<RestoreOutcome> {
     let mut objects: Vec<RecordRow> = Vec::new();
     let contents = contents::read_and_verify_backup(path, secrets, progress, &mut |_, row| match row {
@@ -473,6 +476,7 @@ pub(super) fn restore_all_records(
         // decrypted even if the key has been rotated since.
         ExportedRow::TokenIdentity(identity) => change.replace_epochs(&identity.ring.epochs),
         ExportedRow::Record(row) if row.record.header.kind == RecordKind::Object => {
+            on_object(row);
             objects.push(row.clone());
             match objects.len() {
                 INSERT_BATCH_SIZE => {

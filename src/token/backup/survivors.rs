@@ -81,7 +81,7 @@ pub(super) struct RestoreInputs<'a> {
 #[must_use]
 pub(super) struct Survivors<'a> {
     states: Vec<Reapply<'a>>,
-    rights: RightsWatch<'a>,
+    pub rights: RightsWatch<'a>,
 }
 
 impl<'a> RestoreInputs<'a> {
@@ -108,7 +108,7 @@ impl<'a> RestoreInputs<'a> {
         let states = rows.map(|(capture, _)| capture(change, self)).collect::<Result<_>>()?;
         let mut rights = RightsWatch::begin(change, officer)?;
         if let Some(fingerprints) = self.fingerprints {
-            rights.read_replaced(change, &change.find_differing_objects(fingerprints)?);
+            rights.read_replaced(change, change.find_differing_objects(fingerprints)?);
         }
         Ok(Survivors { states, rights })
     }

@@ -10,7 +10,7 @@ use crate::records::login::open_data_key;
 use crate::records::object::{list_index_scopes, load_version_headers, public_object_creator};
 use crate::records::user::ReadUsers;
 use cryptoki_sys::{CKA_TRUSTED, CKA_VALUE, CKO_TRUST};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use strongroom_base::error::Result;
 use strongroom_crypto::Hash;
 use strongroom_model::Id;
@@ -18,6 +18,9 @@ use strongroom_model::object::Object;
 use strongroom_model::object::restrictions::{Limits, Restrictions};
 use strongroom_model::object::trust::grants_trust;
 use strongroom_store::{BodyKey, ReadRecords, RecordRow, WriteTransaction};
+
+/// A larger record is read back, and not kept in memory.
+const MAX_KEPT_BODY_BYTES: usize = 4096;
 
 /// The state before a restore or a replication. Begin it before the transaction changes any record.
 #[must_use]
@@ -28,6 +31,8 @@ pub(crate) struct RightsWatch<'a> {
     restrictions: BTreeMap<Id, Restrictions>,
     /// The records that [`RightsWatch::read_replaced`] has read.
     replaced: BTreeMap<Id, Option<ObjectView>>,
+    /// What has taken their places. To read a record back takes about half as long as to restore it.
+    replacements: HashMap<Id, RecordRow>,
 }
 
 /// What one object's record says by itself.
@@ -44,22 +49,38 @@ impl<'a> RightsWatch<'a> {
     pub(crate) fn begin(change: &mut WriteTransaction<'_>, login: &'a Login) -> Result<RightsWatch<'a>> {
         change.keep_earlier_rows();
         let (accounts, restrictions) = (read_accounts(change)?, restrictions::load_all(change)?);
-        Ok(RightsWatch { login, accounts, restrictions, replaced: BTreeMap::new() })
+        Ok(RightsWatch {
+            login,
+            accounts,
+            restrictions,
+            replaced: BTreeMap::new(),
+            replacements: HashMap::new(),
+        })
     }
 
     /// For a restore that deletes all records and stores a backup's: reads the records `ids`, in which the two differ. The others
     /// are restored unchanged, so call [`WriteTransaction::keep_earlier_rows`] only once they have.
-    pub(crate) fn read_replaced(&mut self, change: &mut WriteTransaction<'_>, ids: &[Id]) {
+    pub(crate) fn read_replaced(&mut self, change: &mut WriteTransaction<'_>, ids: Vec<(Id, bool)>) {
         change.take_earlier_rows();
-        for id in ids {
-            let view = load_object(change, *id).and_then(|row| self.view(change, &row));
-            self.replaced.insert(*id, view);
+        for (id, exists) in ids {
+            let row = exists.then(|| load_object(change, id)).flatten();
+            let view = row.and_then(|row| self.view(change, &row));
+            self.replaced.insert(id, view);
+        }
+    }
+
+    /// Call this for each record of the backup that replaces all records.
+    pub(crate) fn note_replacement(&mut self, row: &RecordRow) {
+        let id = row.record.header.id;
+        if self.replaced.contains_key(&id) && is_object(row) && row.record.body.len() <= MAX_KEPT_BODY_BYTES {
+            self.replacements.insert(id, row.clone());
         }
     }
 
     pub(crate) fn finish(mut self, change: &mut WriteTransaction<'_>) -> Result<Vec<RegainedRight>> {
         let mut changed = std::mem::take(&mut self.replaced);
         for (id, row) in change.take_earlier_rows() {
+            self.replacements.remove(&id);
             changed
                 .entry(id)
                 .or_insert_with(|| row.filter(is_object).and_then(|row| self.view(change, &row)));
@@ -76,7 +97,9 @@ impl<'a> RightsWatch<'a> {
         let mut after = Rights { accounts: read_accounts(change)?, objects: BTreeMap::new() };
         let none = Restrictions::default();
         for id in ids {
-            let Some(row) = load_object(change, id) else { continue };
+            let Some(row) = self.replacements.remove(&id).or_else(|| load_object(change, id)) else {
+                continue;
+            };
             let new_view = self.view(change, &row);
             let old_view = changed.remove(&id).unwrap_or_else(|| new_view.clone());
             let series = match new_view.as_ref().and_then(|view| view.object.as_ref()) {
