@@ -65,6 +65,7 @@ pub(crate) mod protected_files;
 #[cfg(unix)]
 mod replicate;
 mod reset;
+#[cfg(unix)]
 mod rights;
 mod running_programs;
 #[cfg(unix)]
