@@ -186,7 +186,7 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     assert!((clock.as_secs_f64() - number("last_contact_timestamp_seconds")).abs() < 30.0);
     assert_eq!(number("peer_digest_differs c"), 0.0);
     for member in ["a", "b", "c"] {
-        assert_eq!(number(&format!("member_info {member} {} 2", env!("CARGO_PKG_VERSION"))), 1.0);
+        assert_eq!(number(&format!("member_info {member} {} 3", env!("CARGO_PKG_VERSION"))), 1.0);
     }
     assert_eq!(now[format!("strongroom_build_info {}", env!("CARGO_PKG_VERSION"))], 1.0, "{now}");
     let metrics = format!("127.0.0.1:{port}");
