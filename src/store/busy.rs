@@ -187,7 +187,7 @@ fn has_progress_within(path: &Path, time: Duration) -> bool {
 }
 
 /// Returns how long the earlier writes of this call or command have waited, if the same writer is still stuck. After a long pause, as
-/// at a prompt, that cannot be told: the writer may have rolled back, and begun another transaction.
+/// at a prompt, that is unknown: the writer may have rolled back, and begun another transaction.
 fn take_earlier_wait(path: &Path) -> Option<Duration> {
     let SharedTimeout::Used { waited, until, holder } = SHARED_TIMEOUT.get() else { return None };
     SHARED_TIMEOUT.set(SharedTimeout::Unused);
