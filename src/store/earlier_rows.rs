@@ -1,7 +1,7 @@
 //! Lets a caller compare the objects before and after a write transaction, without knowing which ones it will change.
 
 use super::connection::sql_error;
-use super::{Id, ReadRecords, Record, RecordKind, RecordRow, WriteTransaction, digest, restored};
+use super::{Id, ReadRecords, Record, RecordKind, RecordRow, WriteTransaction, restored};
 use std::collections::{BTreeMap, HashMap};
 use strongroom_base::error::Result;
 
@@ -54,12 +54,5 @@ impl WriteTransaction<'_> {
     /// Returns a record as its owner wrote it, without the layer of encryption that a restore or an officer's change has added.
     pub fn unwrap_record(&self, record: &Record) -> Result<Record> {
         Ok(restored::inner_record(self.keys, record)?.unwrap_or_else(|| record.clone()))
-    }
-}
-
-impl super::Store {
-    /// `row` may come from another file of the same token.
-    pub fn fingerprint_row(&self, row: &RecordRow) -> Result<RowFingerprint> {
-        Ok(digest::compute_row_element(&self.keys, row)?.to_bytes())
     }
 }

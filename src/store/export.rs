@@ -8,8 +8,8 @@ use super::connection::{self, sql_error};
 use super::digest::{self, DigestSum, StateRow};
 use super::encryption::{self, StoreKeys};
 use super::{
-    BodyKey, FORK_LOCK, HEADER_COLUMNS, Id, IndexTerm, KeyRing, KeySlotKey, Record, RecordKind, Store,
-    WriteTransaction, audit_table, read_header_from_row,
+    BodyKey, FORK_LOCK, HEADER_COLUMNS, Id, IndexTerm, KeyRing, KeySlotKey, Record, RecordKind,
+    RowFingerprint, Store, WriteTransaction, audit_table, read_header_from_row,
 };
 use rusqlite::{Connection, params};
 use std::collections::BTreeMap;
@@ -84,11 +84,12 @@ impl ExportVerifier {
         self.log
     }
 
-    pub fn add_record_to_digest(&mut self, row: &RecordRow) -> Result<()> {
+    pub fn add_record_to_digest(&mut self, row: &RecordRow) -> Result<RowFingerprint> {
+        let element = digest::compute_row_element(&self.keys, row)?;
         let sum = self.sums.entry(digest::bucket_number_of(row.record.header.id)).or_default();
-        *sum = sum.plus(digest::compute_row_element(&self.keys, row)?);
+        *sum = sum.plus(element);
         self.records += 1;
-        Ok(())
+        Ok(element.to_bytes())
     }
 
     /// Verifies and decrypts the next audit line.

@@ -24,7 +24,7 @@ use strongroom_model::Id;
 use strongroom_model::backup::{BackupFile, BackupHeader, BackupSecret};
 use strongroom_model::object::Object;
 use strongroom_model::token::{Role, format_fingerprint};
-use strongroom_store::{ExportVerifier, ExportedRow, RecordRow, TokenIdentity};
+use strongroom_store::{ExportVerifier, ExportedRow, RecordRow, RowFingerprint, TokenIdentity};
 
 /// Counts of the users, objects and audit entries in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -162,6 +162,7 @@ pub(super) fn read_and_verify_backup(
     let chain = ChainVerifier::for_complete_log(identity.token.to_string(), None);
     let mut read_state = BackupReadState {
         check,
+        last_fingerprint: RowFingerprint::default(),
         chain,
         counts: BackupCounts::default(),
         audit_key: None,
@@ -185,6 +186,7 @@ pub(super) fn read_and_verify_backup(
         undecodable,
         accounts,
         logout_counters,
+        last_fingerprint: _,
     } = read_state;
     check.finish()?;
     let AuditChainReport { faults, .. } = chain.finish(Some(tip));
@@ -208,6 +210,8 @@ pub(super) fn read_and_verify_backup(
 /// The state accumulated while a backup is being read.
 pub(super) struct BackupReadState {
     pub check: ExportVerifier,
+    /// That of the last record that was read.
+    pub last_fingerprint: RowFingerprint,
     chain: ChainVerifier,
     counts: BackupCounts,
     audit_key: Option<[u8; 32]>,
@@ -224,7 +228,7 @@ impl BackupReadState {
                 Err(Error::EncryptedDataInvalid.because("the backup contains two tokens"))
             }
             ExportedRow::Record(row) => {
-                self.check.add_record_to_digest(row)?;
+                self.last_fingerprint = self.check.add_record_to_digest(row)?;
                 self.undecodable.extend(decoders::check_record(identity.token, &row.record, |label| {
                     match label {
                         Some(label) => self.check.decrypt_with_derived_key(&row.record, label),

@@ -270,7 +270,7 @@ impl Token {
             if let ExportedRow::Record(row) = row
                 && row.record.header.kind == RecordKind::Object
             {
-                fingerprints.insert(row.record.header.id, store.fingerprint_row(row)?);
+                fingerprints.insert(row.record.header.id, read_state.last_fingerprint);
                 closed_keys.extend(closed::is_closed(&*store, row).then(|| row.clone()));
             }
             records.iter_mut().for_each(|records| records.process_row(row));
