@@ -11,6 +11,7 @@ pub use codes::Code;
 
 use cryptoki_sys::CK_RV;
 use std::fmt::{self, Debug, Display, Write};
+use std::mem::ManuallyDrop;
 use std::panic::Location;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -39,8 +40,22 @@ pub enum Cause {
 pub struct Error {
     code: Code,
     cause: Option<Cause>,
-    /// The array has one element, because only a `Vec` can be allocated without aborting when memory is short.
-    reasons: Option<Box<[Vec<Reason>; 1]>>,
+    reasons: Option<ReasonList>,
+}
+
+/// The array has one element, because only a `Vec` can be allocated without aborting when memory is short.
+///
+/// The list has its own destructor, so that what remains of dropping an error is short enough to be inlined. The compiler then
+/// removes the unused error of each `ok_or`.
+struct ReasonList(Box<[ManuallyDrop<Vec<Reason>>; 1]>);
+
+impl Drop for ReasonList {
+    #[cold]
+    #[inline(never)]
+    fn drop(&mut self) {
+        let [reasons] = &mut *self.0;
+        drop(std::mem::take(&mut **reasons));
+    }
 }
 
 /// An explanation of an error for people. If nobody has read it, it is logged at the level `debug` when it is dropped.
@@ -87,7 +102,7 @@ impl Error {
 
     /// The reasons, oldest first.
     pub fn reasons(&self) -> &[Reason] {
-        self.reasons.as_ref().map_or(&[], |reasons| &reasons[0])
+        self.reasons.as_ref().map_or(&[], |ReasonList(reasons)| &reasons[0])
     }
 
     /// Adds a reason, which must not contain a secret. If memory is short, the error goes without it.
@@ -157,10 +172,10 @@ impl Error {
         if self.reasons.is_none() {
             let mut boxed = Vec::new();
             boxed.try_reserve_exact(1).ok()?;
-            boxed.push(Vec::new());
-            self.reasons = boxed.try_into().ok();
+            boxed.push(ManuallyDrop::new(Vec::new()));
+            self.reasons = boxed.try_into().ok().map(ReasonList);
         }
-        let [reasons] = self.reasons.as_deref_mut()?;
+        let [reasons] = &mut *self.reasons.as_mut()?.0;
         reasons.try_reserve(1).ok()?;
         reasons.push(Reason { code, text: written.0, origin, is_read: AtomicBool::new(false) });
         Some(())

@@ -216,7 +216,7 @@ impl ConnectionPool {
         let mut connection = PooledConnection {
             entry: stream.take_registration()?,
             has_notices: stream.has_alpn(),
-            stream,
+            stream: Box::new(stream),
             incoming: ReceiveBuffer::new(self.check_allocation),
             login_generation: None,
             has_abandoned_response: false,

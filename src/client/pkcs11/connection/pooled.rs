@@ -26,7 +26,8 @@ const MAX_COALESCED_LENGTH: usize = 8 << 10;
 /// for another file. In that case we never touch the descriptor again.
 pub(crate) struct PooledConnection {
     pub entry: DescriptorRegistration,
-    pub stream: Stream,
+    /// Boxed, because each call moves the connection out of its pool and back.
+    pub stream: Box<Stream>,
     pub incoming: ReceiveBuffer,
     /// Set if this connection is held open so that the server keeps a login resumable. The value is
     /// `PoolState::login_generation` at the time of that login.
@@ -188,7 +189,7 @@ mod tests {
         let mut stream = Stream::plain(client);
         let mut connection = PooledConnection {
             entry: stream.take_registration().unwrap(),
-            stream,
+            stream: Box::new(stream),
             incoming: ReceiveBuffer::new(|_| Ok(())),
             login_generation: None,
             has_abandoned_response,
