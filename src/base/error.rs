@@ -12,6 +12,7 @@ pub use codes::Code;
 use cryptoki_sys::CK_RV;
 use std::fmt::{self, Debug, Display, Write};
 use std::mem::ManuallyDrop;
+use std::num::NonZeroUsize;
 use std::panic::Location;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -36,11 +37,39 @@ pub enum Cause {
     WeakRsaKey,
 }
 
+impl Cause {
+    const fn number(self) -> usize {
+        self as usize + 1
+    }
+}
+
 /// Why a call failed. Two errors are equal if their codes are. One without a reason allocates nothing.
+///
+/// It has exactly two fields of one word each, so that a `Result<()>` is returned in two registers. With a third field, a
+/// short call such as AES-GCM of 64 bytes takes a tenth longer.
 pub struct Error {
-    code: Code,
-    cause: Option<Cause>,
+    kind: CodeAndCause,
     reasons: Option<ReasonList>,
+}
+
+/// The code's position in [`Code::ALL`] in the lowest byte, and the cause in the next. Both count from 1.
+#[derive(Clone, Copy)]
+struct CodeAndCause(NonZeroUsize);
+
+impl CodeAndCause {
+    const fn new(code: Code, cause_number: usize) -> CodeAndCause {
+        const { assert!(Code::ALL.len() <= 0xff) };
+        CodeAndCause(NonZeroUsize::MIN.saturating_add(code as usize | cause_number << 8))
+    }
+
+    const fn code(self) -> Code {
+        Code::ALL[(self.0.get() & 0xff) - 1]
+    }
+
+    /// Returns 0 if there is no cause.
+    const fn cause_number(self) -> usize {
+        self.0.get() >> 8
+    }
 }
 
 /// The array has one element, because only a `Vec` can be allocated without aborting when memory is short.
@@ -68,7 +97,7 @@ pub struct Reason {
 
 impl Error {
     pub const fn new(code: Code) -> Error {
-        Error { code, cause: None, reasons: None }
+        Error { kind: CodeAndCause::new(code, 0), reasons: None }
     }
 
     /// Converts a PKCS#11 return value, like [`Code::of`].
@@ -77,27 +106,27 @@ impl Error {
     }
 
     pub const fn code(&self) -> Code {
-        self.code
+        self.kind.code()
     }
 
     pub const fn rv(&self) -> CK_RV {
-        self.code.rv()
+        self.code().rv()
     }
 
     pub const fn name(&self) -> &'static str {
-        self.code.name()
+        self.code().name()
     }
 
     pub const fn meaning(&self) -> &'static str {
-        self.code.meaning()
+        self.code().meaning()
     }
 
     pub const fn remedy(&self) -> &'static str {
-        self.code.remedy()
+        self.code().remedy()
     }
 
     pub fn is(&self, cause: Cause) -> bool {
-        self.cause == Some(cause)
+        self.kind.cause_number() == cause.number()
     }
 
     /// The reasons, oldest first.
@@ -110,7 +139,7 @@ impl Error {
     #[cold]
     #[track_caller]
     pub fn because(mut self, text: impl Display) -> Error {
-        self.try_add_reason(self.code, &text, Location::caller());
+        self.try_add_reason(self.code(), &text, Location::caller());
         self
     }
 
@@ -123,13 +152,13 @@ impl Error {
 
     #[must_use]
     pub fn with_cause(self, cause: Cause) -> Error {
-        Error { cause: Some(cause), ..self }
+        Error { kind: CodeAndCause::new(self.code(), cause.number()), ..self }
     }
 
     /// Changes the code, and keeps the cause and the reasons.
     #[must_use]
     pub fn recode(self, code: Code) -> Error {
-        Error { code, ..self }
+        Error { kind: CodeAndCause::new(code, self.kind.cause_number()), ..self }
     }
 
     /// Puts the reasons of an earlier error, which this one replaces, before its own.
@@ -193,7 +222,7 @@ impl Clone for Error {
 /// A derived comparison would let a pattern such as `Err(Error::PinIncorrect)` compile, and miss every error with a reason.
 impl PartialEq for Error {
     fn eq(&self, other: &Error) -> bool {
-        self.code == other.code
+        self.code() == other.code()
     }
 }
 
@@ -208,7 +237,7 @@ impl Display for Error {
 
 impl Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Debug::fmt(&self.code, f)?;
+        Debug::fmt(&self.code(), f)?;
         self.reasons().iter().try_for_each(|reason| write!(f, " ({})", reason.text))
     }
 }
@@ -226,7 +255,7 @@ impl Code {
     pub const fn of_result<T>(result: &Result<T>) -> Option<Code> {
         match result {
             Ok(_) => None,
-            Err(error) => Some(error.code),
+            Err(error) => Some(error.code()),
         }
     }
 
@@ -283,6 +312,19 @@ impl Write for FallibleString {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_code_survives_beside_a_cause() {
+        for code in Code::ALL.iter().copied() {
+            let error = Error::new(code).with_cause(Cause::WeakRsaKey);
+            assert_eq!((Error::new(code).code(), error.code()), (code, code));
+            assert!(
+                error.is(Cause::WeakRsaKey)
+                    && !error.is(Cause::Conflict)
+                    && !Error::new(code).is(Cause::Conflict)
+            );
+        }
+    }
 
     #[test]
     fn reasons_keep_the_code_that_they_were_given_under() {
