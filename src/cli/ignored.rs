@@ -92,7 +92,7 @@ impl CommandLine {
         paths.chain(self.descriptors.iter().map(PathBuf::as_path))
     }
 
-    fn has_argument(&self, name: &str) -> bool {
+    pub(crate) fn has_argument(&self, name: &str) -> bool {
         self.arguments.contains_key(name)
     }
 

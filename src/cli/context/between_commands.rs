@@ -1,4 +1,5 @@
-//! Moves the long-lived remote session of interactive mode away from a host that has become stale, is draining or is gone.
+//! Prepares the long-lived session of interactive mode for the next command: resets its settings, and moves it away from a host
+//! that has become stale, is draining or is gone.
 
 use super::Context;
 use crate::output::{Failure, failure};
@@ -39,7 +40,21 @@ impl Context {
         login.map(drop)
     }
 
+    /// `--only` is a setting of the session, and must not narrow the next command. A service of 0.6.0 or earlier cannot reset
+    /// it, so the session ends there.
+    fn reset_version_scope(&mut self) {
+        let Some(session) = self.open_session().filter(|_| self.line.has_argument("--only")) else { return };
+        if session.change_all_versions().is_err() {
+            let key = self.session_key();
+            self.sessions.retain(|(open, _)| *open != key);
+            print_stderr(format_args!(
+                "The session has ended, so that --only does not apply to later commands.\n"
+            ));
+        }
+    }
+
     pub(crate) fn end_interactive_command(&mut self) {
+        self.reset_version_scope();
         let Some(session) = self.open_session() else { return };
         let Some(connection) = session.connection() else { return };
         connection.forget_password();

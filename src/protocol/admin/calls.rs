@@ -307,6 +307,9 @@ calls! {
     /// the key.
     Changes fn change_one_version as "change_one_version"() -> ();
 
+    /// Ends the effect of `change_one_version`.
+    Changes fn change_all_versions as "change_all_versions"() -> ();
+
     /// If `key` is a pending version (created by a rotation, but not yet active), returns the active version that it
     /// will replace.
     Reads fn predecessor as "predecessor"(key as "key": Handle) -> Option<Handle>;

@@ -222,6 +222,13 @@ impl Calls for LocalSession {
         })
     }
 
+    fn change_all_versions(&self) -> Result<()> {
+        self.run_with_access(|token, access| {
+            token.apply_changes_to_all_versions(access.session);
+            Ok(())
+        })
+    }
+
     fn predecessor(&self, key: Handle) -> Result<Option<Handle>> {
         self.run_with_access(|token, access| token.find_predecessor(access, key))
     }

@@ -313,6 +313,11 @@ impl Token {
         self.index.write().set_single_version(session);
     }
 
+    /// Undoes [`Token::limit_changes_to_one_version`].
+    pub fn apply_changes_to_all_versions(&self, session: u64) {
+        self.index.write().clear_single_version(session);
+    }
+
     fn change_object(
         &self,
         access: Access<'_>,

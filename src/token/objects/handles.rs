@@ -440,6 +440,10 @@ impl HandleTable {
         self.single_version_sessions.insert(session);
     }
 
+    pub(crate) fn clear_single_version(&mut self, session: u64) {
+        self.single_version_sessions.remove(&session);
+    }
+
     pub(crate) fn is_single_version(&self, session: u64) -> bool {
         self.single_version_sessions.contains(&session)
     }

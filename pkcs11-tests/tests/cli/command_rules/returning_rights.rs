@@ -105,3 +105,14 @@ fn each_id_that_a_deletion_prints_restores_a_key_and_a_taken_name_is_reported() 
     assert_contains(&restored, "Restored 2 objects");
     assert_contains(&restored, "that name now finds both");
 }
+
+#[test]
+fn only_ends_with_its_command_in_interactive_mode() {
+    let sandbox =
+        back_up_after("strongroom key create k --type AES-256; strongroom key rotate k --retire-now");
+    sandbox.output(
+        r"printf 'key set-attribute web --name sign --value false --only\nkey suspend k\n' | strongroom interactive --no-history",
+    );
+    assert_eq!(sandbox.json("key info k.v1")["state"], sandbox.json("key info k")["state"]);
+    assert_contains(&sandbox.output("strongroom key info k.v1"), "suspended");
+}
