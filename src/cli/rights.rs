@@ -7,6 +7,8 @@ use strongroom_token::rights::{RegainedRight, RightKind};
 
 /// How many rights of one kind the terminal shows. Each kind has its own limit, so that 10,000 keys cannot hide one officer.
 const MAX_LISTED_PER_KIND: usize = 20;
+const MAX_REVISIONS_IN_LINE: usize = 5;
+const FULL_LIST_HINT: &str = "--json and the audit entry list them all.";
 
 /// Returns `heading` and a line for each right, or nothing if there are no rights. They are sorted by kind.
 pub(crate) fn format_rights(heading: &str, regained: &[RegainedRight]) -> Option<String> {
@@ -14,30 +16,41 @@ pub(crate) fn format_rights(heading: &str, regained: &[RegainedRight]) -> Option
     // A new password can re-encrypt all objects of its user, which an officer cannot tell from other changes.
     let with_password = regained.iter().filter(|one| one.right == RightKind::Password);
     let with_password: BTreeSet<_> = with_password.filter_map(|one| one.user.as_deref()).collect();
-    let mut reencrypted = BTreeMap::<&str, usize>::new();
+    let mut reencrypted = BTreeMap::<&str, Vec<&RegainedRight>>::new();
     let mut listed = Vec::new();
     for one in regained {
-        match one
+        let user = one
             .user
             .as_deref()
-            .filter(|user| one.right == RightKind::Revision && with_password.contains(user))
-        {
-            Some(user) => *reencrypted.entry(user).or_default() += 1,
+            .filter(|user| one.right == RightKind::Revision && with_password.contains(user));
+        match user {
+            Some(user) => reencrypted.entry(user).or_default().push(one),
             None => listed.push(one),
         }
     }
     for kind in listed.chunk_by(|one, next| one.right == next.right) {
-        lines.extend(kind.iter().take(MAX_LISTED_PER_KIND).map(|one| format!("  {}", describe(one))));
-        if let Some(more @ 1..) = kind.len().checked_sub(MAX_LISTED_PER_KIND) {
-            lines
-                .push(format!("  … and {more} more of this kind: --json and the audit entry list them all."));
-        }
+        lines.extend(abridge(kind.iter().map(|one| describe(one))));
     }
-    lines.extend(reencrypted.into_iter().take(MAX_LISTED_PER_KIND).map(|(user, count)| {
-        let (objects, user) = (format_count(count, "object"), printable(user));
-        format!("  another revision of {objects}, perhaps only because of the password; {user} can check their usages and dates")
-    }));
+    lines.extend(abridge(reencrypted.iter().map(|(user, revisions)| describe_revisions(user, revisions))));
     (!regained.is_empty()).then(|| lines.join("\n"))
+}
+
+fn abridge(descriptions: impl ExactSizeIterator<Item = String>) -> impl Iterator<Item = String> {
+    let omitted = descriptions.len().saturating_sub(MAX_LISTED_PER_KIND);
+    let rest = (omitted > 0).then(|| format!("… and {omitted} more of this kind: {FULL_LIST_HINT}"));
+    descriptions.take(MAX_LISTED_PER_KIND).chain(rest).map(|line| format!("  {line}"))
+}
+
+/// Describes the revisions of a user whose password changes too.
+fn describe_revisions(user: &str, revisions: &[&RegainedRight]) -> String {
+    let (objects, user) = (format_count(revisions.len(), "object"), printable(user));
+    let which = match revisions.len() <= MAX_REVISIONS_IN_LINE {
+        true => revisions.iter().map(|one| one.id.as_str()).collect::<Vec<_>>().join(", "),
+        false => FULL_LIST_HINT.to_owned(),
+    };
+    format!(
+        "another revision of {objects}, perhaps only because of the password; {user} can check their usages and dates: {which}"
+    )
 }
 
 fn describe(RegainedRight { right, id, user, attribute }: &RegainedRight) -> String {
@@ -100,5 +113,8 @@ mod tests {
             text.lines().count() == 4 && text.contains("only bob") && text.contains("30 objects"),
             "{text}"
         );
+        assert!(text.ends_with(FULL_LIST_HINT), "{text}");
+        let text = format_rights("Heading:", &regained[..2]).unwrap();
+        assert!(text.ends_with("dates: 7"), "{text}");
     }
 }
