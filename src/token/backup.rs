@@ -45,3 +45,4 @@ pub use restore::{
     BackupInput, ClusterRestoreMode, MergeCounts, RestoreOptions, RestoreOutcome, RestoreScope,
 };
 pub use schedule::{BackupSchedule, DEFAULT_KEEP_DAYS, KEEP_DAYS_RANGE, NewestBackups};
+pub use two_person::ApprovalPreview;

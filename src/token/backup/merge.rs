@@ -302,7 +302,7 @@ impl MergeWriter<'_> {
             }
             two_person::raise_formats_for(change, &self.restore.contents.header)?;
             if let Some(act) = &act {
-                self.require_approval(change, act.clone())?;
+                restored.approval = self.require_approval(change, act.clone())?;
             }
             let mut audit_entry = build_restore_audit_entry(
                 "merge",
@@ -347,13 +347,19 @@ impl MergeWriter<'_> {
         Ok(())
     }
 
-    fn require_approval(&self, change: &mut WriteTransaction<'_>, act: Act) -> Result<()> {
+    fn require_approval(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        act: Act,
+    ) -> Result<two_person::ApprovalPreview> {
         let mut destroyed = closed::closed_keys(change)?;
         destroyed.retain(|key| {
             let RecordHeader { id, owner, .. } = key.record.header;
             self.deletions.contains(&id) || self.deletions.contains(&owner)
         });
-        self.token.require_restore_approval(change, self.officer, act, destroyed, &[], Vec::new()).map(drop)
+        let (_, approval) =
+            self.token.require_restore_approval(change, self.officer, act, destroyed, &[], Vec::new())?;
+        Ok(approval)
     }
 
     /// Takes the locks and second factors that the cluster has missed, although its records of those users are newer.

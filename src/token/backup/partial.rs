@@ -157,7 +157,7 @@ impl Token {
             two_person::raise_formats_for(change, &user_records.contents.header)?;
             let keys = closed::closed_keys_of(change, id)?;
             let changed = two_person::find_versions_of_others(change, id, &user_records.objects)?;
-            self.require_restore_approval(change, officer, act, keys, &user_records.objects, changed)?;
+            let (_, approval) = self.require_restore_approval(change, officer, act, keys, &user_records.objects, changed)?;
             let survivors = restore.capture(change, officer)?;
             let removed = if present { remove_user_objects(change, id)? } else { Vec::new() };
             let UserRecords { restriction_rows, objects, .. } = &user_records;
@@ -171,7 +171,7 @@ impl Token {
             }
             let own;
             (restored, own) = user_records.restore_objects(change, &mut importer, user, force || needs_force)?;
-            restored.needs_force = needs_force;
+            (restored.needs_force, restored.approval) = (needs_force, approval);
             survivors.reapply(change, &|one| one == id || own.contains(&one), &mut restored)?;
             restored.notices.dropped = notices::find_dropped_objects(&removed, own);
             restored.details.add_user(change, id, policy)?;

@@ -10,6 +10,7 @@ use super::details::RestoreDetails;
 use super::notices::{self, RestoreNotices};
 use super::revocations::{DistrustedObjects, warn_of_lost_marks};
 use super::survivors::{RestoreInputs, RestorePath, list_client_names};
+use super::two_person::ApprovalPreview;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::cluster::members;
@@ -96,6 +97,7 @@ pub struct RestoreOutcome {
     pub notices: RestoreNotices,
     /// For a dry run: whether the restore itself would be refused without `force`.
     pub needs_force: bool,
+    pub approval: ApprovalPreview,
     /// With `with_clients`: the names of the enrolled clients.
     pub clients: Vec<String>,
 }
@@ -329,7 +331,7 @@ impl Token {
             let keys = closed::closed_keys(change)?;
             // Leave the cluster first: otherwise removing the records would destroy them on every member.
             change.leave_cluster()?;
-            let approved =
+            let (approved, approval) =
                 self.require_restore_approval(change, officer, act, keys, &closed_keys, Vec::new())?;
             closed_keys
                 .iter()
@@ -357,7 +359,7 @@ impl Token {
             let audit_entry = if dropped > 0 { audit_entry.detail("dropped", dropped) } else { audit_entry };
             audit_with_rights(change, officer, audit_entry, &restored.notices.regained)?;
             warn_of_lost_marks(change, &contents);
-            Ok(restored)
+            Ok(RestoreOutcome { approval, ..restored })
         };
         if dry_run {
             let restored = store.preview(replace)?;

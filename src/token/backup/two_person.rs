@@ -58,6 +58,14 @@ pub(super) fn keep_registry(change: &mut WriteTransaction<'_>, before: Option<&R
     }
 }
 
+/// What a dry run has found out about the approval that the restore itself needs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ApprovalPreview {
+    pub is_needed: bool,
+    /// The closed keys that the restore would destroy or change.
+    pub closed_keys: Vec<String>,
+}
+
 impl Token {
     /// Spends the approval for a restore that removes the records `present`, and stores those `in_backup`. It needs the
     /// officers' quorum, and the approvers of each closed key that is not restored unchanged. The restore may also
@@ -72,7 +80,7 @@ impl Token {
         present: Vec<RecordRow>,
         in_backup: &[RecordRow],
         changed: Vec<RecordRow>,
-    ) -> Result<Option<Approved>> {
+    ) -> Result<(Option<Approved>, ApprovalPreview)> {
         for row in in_backup.iter().filter(|row| closed::is_closed(change, row)) {
             check_has_last_approvers(change, row)?;
         }
@@ -96,15 +104,10 @@ impl Token {
         affected.iter().try_for_each(|key| closed::record_generation(change, &key.record.header))?;
         let authority = closed::with_approvers_of(change, Authority::officers(change)?, &affected)?;
         if change.is_preview() {
-            if !authority.is_empty() {
-                log::warn!("the restore itself needs approval: request it without --dry-run");
-            }
-            for key in &affected {
-                log::warn!("the restore would destroy or change the closed key {}", key.record.header.id);
-            }
-            return Ok(None);
+            let closed_keys = affected.iter().map(|key| key.record.header.id.to_string()).collect();
+            return Ok((None, ApprovalPreview { is_needed: !authority.is_empty(), closed_keys }));
         }
-        self.require_approval(change, Some(officer), &authority, &act)
+        Ok((self.require_approval(change, Some(officer), &authority, &act)?, ApprovalPreview::default()))
     }
 }
 

@@ -215,7 +215,8 @@ impl KeyRestore<'_> {
         let in_backup = self.rows.iter().filter(|row| ids.contains(&row.record.header.id));
         let in_backup: Vec<_> = in_backup.cloned().collect();
         let changed = self.load_changed_versions(change, active_versions.would_change(self.series, &ids))?;
-        token.require_restore_approval(change, officer, act, present, &in_backup, changed)?;
+        let (_, approval) =
+            token.require_restore_approval(change, officer, act, present, &in_backup, changed)?;
         let survivors = restore.capture(change, officer)?;
         restrictions::absorb(change, self.restrictions_row(), MergeAuthority::MayNotLift)?;
         let origin = ImportSource::Backup(&self.contents.accounts);
@@ -247,6 +248,7 @@ impl KeyRestore<'_> {
             objects: ids.len() as u64,
             details: restore_details,
             needs_force: replaced && !force,
+            approval,
             ..RestoreOutcome::default()
         };
         survivors.reapply(change, &|id| ids.contains(&id), &mut restored)?;

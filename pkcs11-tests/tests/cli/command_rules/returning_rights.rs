@@ -116,3 +116,20 @@ fn only_ends_with_its_command_in_interactive_mode() {
     assert_eq!(sandbox.json("key info k.v1")["state"], sandbox.json("key info k")["state"]);
     assert_contains(&sandbox.output("strongroom key info k.v1"), "suspended");
 }
+
+#[test]
+fn a_dry_run_says_in_json_that_a_closed_key_needs_approval() {
+    let sandbox = back_up_after("");
+    assert_eq!(sandbox.json(&format!("{RESTORE} --dry-run"))["needs_approval"], false);
+    sandbox.output(
+        r#"export STRONGROOM_APPROVER_PASSPHRASE='a long passphrase'
+        for name in ann ben; do
+            strongroom approver add $name --public-key "$(strongroom approver keygen $name.key --memory-kib 8 --passes 1 | sed -n 1p)"
+        done
+        strongroom key create root --approvers ann,ben --needs 2"#,
+    );
+    let preview = sandbox.json(&format!("{RESTORE} --dry-run"));
+    assert_eq!(preview["needs_approval"], true);
+    assert_eq!(preview["affected_closed_keys"], json!([find_id(&sandbox, "root")]));
+    assert_contains(&sandbox.output(&format!("strongroom {RESTORE} --dry-run")), "approval request");
+}

@@ -35,6 +35,15 @@ impl RestoreReport {
             self.data["clients"] = restored.clients.iter().map(|name| json!({ "name": name })).collect();
         }
         self.lines.extend(leaves_cluster.then(|| "This host has left its cluster.".into()));
+        let approval = &restored.approval;
+        if !approval.closed_keys.is_empty() {
+            let keys = format_id_list(&approval.closed_keys);
+            self.lines.push(format!("These closed keys are destroyed or changed: {keys}.").into());
+        }
+        if approval.is_needed {
+            self.lines
+                .push("The restore itself needs approval: `strongroom approval request` asks for it.".into());
+        }
         self.next = match (restored.created_token, restored.needs_force) {
             (true, _) => {
                 "Nothing was changed. This slot has no token to compare with, so whatever was withdrawn after the backup \
@@ -47,6 +56,8 @@ impl RestoreReport {
         self.into_output(restored)
             .with("dry_run", json!(true))
             .with("needs_force", json!(restored.needs_force))
+            .with("needs_approval", json!(approval.is_needed))
+            .with("affected_closed_keys", json!(approval.closed_keys))
     }
 }
 
