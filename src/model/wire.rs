@@ -4,7 +4,7 @@ use crate::backup::{BackupOrigin, BackupSource};
 use crate::key_change::KeyChange;
 use crate::mechanism::params::Iv;
 use crate::mechanism::{Mechanism, Params, all};
-use crate::object::Value;
+use crate::object::{Value, decode_template, encode_template};
 use crate::rotation::{KeyVersionNames, NewVersionState, RotationMode, RotationOutcome, RotationReport};
 use crate::second_factor::SecondFactorStatus;
 use crate::token::{
@@ -117,6 +117,9 @@ variants! {
     }
 }
 
+/// The attributes in a template do not count towards a message's limit on items, so their encoding has a limit of its own.
+const MAX_TEMPLATE_BYTES: usize = 64 << 10;
+
 /// An attribute value is encoded as one named field. The field's name gives the type of the value.
 impl Field for Value {
     fn write(&self, to: &mut Writer) {
@@ -127,8 +130,9 @@ impl Field for Value {
             Value::Secret(secret) => ("secret", secret),
             Value::Date(date) => ("date", date),
             Value::Mechanisms(numbers) => ("mechanisms", numbers),
-            // The CLI neither sets nor shows template attributes, so their contents are not sent.
-            Value::Template(_) => ("template", &()),
+            // Releases up to 0.6.0 know only the empty template. They refuse any other, and so never make a key without it.
+            Value::Template(template) if template.is_empty() => ("template", &()),
+            Value::Template(template) => ("nested attributes", &encode_template(template)),
         };
         to.fields(&[(name, value)]);
     }
@@ -142,6 +146,10 @@ impl Field for Value {
             "date" => Value::Date(Field::read(from)?),
             "mechanisms" => Value::Mechanisms(Field::read(from)?),
             "template" => <()>::read(from).map(|()| Value::Template(Vec::new()))?,
+            "nested attributes" => match from.bytes()? {
+                bytes if bytes.len() > MAX_TEMPLATE_BYTES => return Err(DecodeError::TooLarge),
+                bytes => Value::Template(decode_template(bytes).ok_or(DecodeError::Malformed)?),
+            },
             other => return Err(DecodeError::Unknown(other.to_owned())),
         })
     }

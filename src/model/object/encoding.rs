@@ -50,6 +50,15 @@ impl Object {
     }
 }
 
+/// Encodes the value of a template attribute, which has the form of an object.
+pub(crate) fn encode_template(template: &Template) -> Secret {
+    encode(template_entries(template))
+}
+
+pub(crate) fn decode_template(bytes: &[u8]) -> Option<Template> {
+    decode(bytes, 1)
+}
+
 fn template_entries(template: &Template) -> Vec<(AttributeType, ValueRef<'_>)> {
     template.iter().map(|(kind, value)| (*kind, ValueRef::Plain(value))).collect()
 }

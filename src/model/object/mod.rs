@@ -25,6 +25,7 @@ pub mod validity;
 pub mod version;
 
 pub use attribute::{AttributeShape, AttributeType, Value};
+pub(crate) use encoding::{decode_template, encode_template};
 use material::Material;
 use rules::AttributeRule;
 use session_copy::Original;

@@ -9,7 +9,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::approval::{Approver, ApproverKey};
 use strongroom_model::key_change::KeyChange;
 use strongroom_model::mechanism::{Mechanism, Params};
-use strongroom_model::object::{AttributeType, Template};
+use strongroom_model::object::{AttributeType, Template, Value};
 use strongroom_model::rotation::{RotationMode, RotationOutcome};
 use strongroom_model::second_factor::SecondFactorStatus;
 use strongroom_model::token::{
@@ -19,6 +19,15 @@ use strongroom_model::token::{
 use strongroom_model::{Id, Purpose};
 use strongroom_protocol::admin::calls::{Calls, read_default_user_record};
 use strongroom_protocol::admin::rotation::decide_and_rotate;
+
+/// A result reports each template attribute as empty, because clients up to 0.6.0 can decode no other.
+fn clear_templates(values: &mut AttributeResults) {
+    for value in values.iter_mut().flatten() {
+        if let Value::Template(template) = value {
+            template.clear();
+        }
+    }
+}
 
 impl Calls for LocalSession {
     fn handle(&self) -> Result<u64> {
@@ -89,7 +98,10 @@ impl Calls for LocalSession {
     }
 
     fn attributes(&self, object: Handle, kinds: Vec<AttributeType>) -> Result<AttributeResults> {
-        self.run_with_access(|token, access| token.attributes_for_command(access, object, &kinds))
+        let mut values =
+            self.run_with_access(|token, access| token.attributes_for_command(access, object, &kinds))?;
+        clear_templates(&mut values);
+        Ok(values)
     }
 
     fn page(
@@ -104,7 +116,10 @@ impl Calls for LocalSession {
                 token.list_objects(access, &template, &kinds, after, most.min(self.page_size))
             })
         };
-        self.token()?.search_with_catch_up(&template, list, |page| after == Id::NONE && page.rows.is_empty())
+        let is_miss = |page: &ObjectPage| after == Id::NONE && page.rows.is_empty();
+        let mut page = self.token()?.search_with_catch_up(&template, list, is_miss)?;
+        page.rows.iter_mut().for_each(clear_templates);
+        Ok(page)
     }
 
     fn modify(&self, object: Handle, changes: Template) -> Result<()> {
