@@ -12,6 +12,7 @@ mod list;
 mod method;
 mod open;
 mod openings;
+mod purpose;
 mod refusal;
 #[cfg(unix)]
 mod replicate;

@@ -3,6 +3,7 @@
 //!
 //! * [`mechanism`]: one file for each family, and one table row for each mechanism.
 //! * [`flows`]: what a mechanism may do with the bytes of a hidden key. [`recipe`]: what its parent needs.
+//! * [`parent`]: parents that have all that.
 //! * [`object`]: attributes, templates, attribute rules and search terms.
 //! * [`approval`]: approvers' keys, the acts that need approval, and the statements that approvers sign.
 //! * [`audit`]: audit events, entries, and the verification of their hash chain.
@@ -27,6 +28,7 @@ pub mod key_state;
 pub mod key_store;
 pub mod mechanism;
 pub mod object;
+pub mod parent;
 mod purpose;
 pub mod recipe;
 pub mod rotation;

@@ -6,15 +6,18 @@ use super::generate::{
     CurveName, KeyPairCommand, KeyPairOptions, MlDsaSet, MlKemSet, SecretKeyOptions, SymmetricKeyCommand,
 };
 use super::list::describe_key;
+use super::purpose::{DEFAULT_TYPES, PurposeOptions, RequestedParent};
 use crate::context::{Context, LoggedIn, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use crate::prompt;
 use clap::ValueEnum;
-use cryptoki_sys::{CKO_PRIVATE_KEY, CKO_SECRET_KEY};
+use cryptoki_sys::*;
 use serde_json::json;
 use strongroom_base::format;
+use strongroom_client::admin::Session;
 use strongroom_crypto::slh_dsa;
 use strongroom_keyfile::names::slh_dsa_name;
+use strongroom_model::object::{Value, text};
 use strongroom_model::token::Role;
 use strongroom_operations::key::find::{build_ambiguous_name_error, find_by_name};
 use strongroom_operations::key::names::argument;
@@ -28,7 +31,10 @@ pub(crate) struct KeyCreate {
     label: String,
     /// The key type, such as P-256, RSA-3072, Ed25519, ML-DSA-65, AES-256 or HMAC.
     #[arg(long = "type", short, value_name = "TYPE", default_value = "P-256", value_parser = parse_key_type)]
+    #[arg(default_value_ifs = DEFAULT_TYPES)]
     kind: KeyType,
+    #[command(flatten)]
+    purpose: PurposeOptions,
     /// CKA_ID in hex [default: a random one for a pair].
     #[arg(long, value_name = "HEX", value_parser = hex)]
     id: Option<Bytes>,
@@ -57,6 +63,22 @@ enum KeyAlgorithm {
     Aes(u64),
     /// The key length in bytes.
     GenericSecret(u64),
+}
+
+impl KeyAlgorithm {
+    fn key_type(self) -> u64 {
+        match self {
+            KeyAlgorithm::Rsa(_) => CKK_RSA,
+            KeyAlgorithm::Curve(CurveName::X25519 | CurveName::X448) => CKK_EC_MONTGOMERY,
+            KeyAlgorithm::Curve(_) => CKK_EC,
+            KeyAlgorithm::Ed25519 | KeyAlgorithm::Ed448 => CKK_EC_EDWARDS,
+            KeyAlgorithm::MlDsa(_) => CKK_ML_DSA,
+            KeyAlgorithm::MlKem(_) => CKK_ML_KEM,
+            KeyAlgorithm::SlhDsa(_) => CKK_SLH_DSA,
+            KeyAlgorithm::Aes(_) => CKK_AES,
+            KeyAlgorithm::GenericSecret(_) => CKK_GENERIC_SECRET,
+        }
+    }
 }
 
 /// The parsed value of `key create --type`, such as `P-256`.
@@ -134,10 +156,25 @@ fn parse_key_type(text: &str) -> Result<KeyType, &'static str> {
     Ok(KeyType { name, kind })
 }
 
+/// Returns whether the key `id` was generated with the templates and mechanisms of this parent.
+fn was_made_as(session: &Session, id: &str, parent: &RequestedParent) -> Result<bool, Failure> {
+    let mut wanted = vec![
+        text(CKA_UNIQUE_ID, id),
+        (CKA_LOCAL, Value::Bool(true)),
+        (CKA_NEVER_EXTRACTABLE, Value::Bool(true)),
+    ];
+    wanted.extend(parent.attributes.secret.iter().cloned());
+    Ok(!session.find(wanted)?.is_empty())
+}
+
 impl KeyCreate {
     /// Implements `--skip-existing`. Returns a "nothing created" output if a matching key exists, and `None` if no key
     /// has the label. Fails if the existing key differs, for example in type or owner.
-    fn check_existing(&self, context: &mut Context) -> Result<Option<Output>, Failure> {
+    fn check_existing(
+        &self,
+        context: &mut Context,
+        parent: Option<&RequestedParent>,
+    ) -> Result<Option<Output>, Failure> {
         let (LoggedIn { session, user, .. }, label) = (context.log_in(Some(Role::User))?, &self.label);
         let (handle, key) = match find_by_name(&session, label, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?[..] {
             [] => return Ok(None),
@@ -151,6 +188,10 @@ impl KeyCreate {
             format!("its type is {}", key.algorithm)
         } else if other_id {
             "it has a different CKA_ID".to_owned()
+        } else if let Some(parent) = parent
+            && !was_made_as(&session, &key.id, parent)?
+        {
+            format!("it lacks the attributes of --for {} and these --children", parent.purpose.name())
         } else if let Some(name) =
             self.share_with.iter().find(|name| **name != key.owner && !key.shared_with.contains(name))
         {
@@ -189,15 +230,26 @@ impl KeyCreate {
 
 impl Run for KeyCreate {
     fn run(&self, context: &mut Context) -> CommandResult {
+        let parent = self.purpose.resolve(self.kind.kind.key_type())?;
         if !self.skip_existing {
             self.confirm_duplicate_label(context)?;
-        } else if let Some(output) = self.check_existing(context)? {
+        } else if let Some(output) = self.check_existing(context, parent.as_ref())? {
             return Ok(output);
         }
-        let halves =
-            || KeyPairOptions::with_label(&self.label, self.id.clone(), &self.share_with, &self.closing);
-        let secret =
-            || SecretKeyOptions::with_label(&self.label, self.id.clone(), &self.share_with, &self.closing);
+        let output = self.generate(context, parent.as_ref())?;
+        Ok(match parent {
+            Some(parent) => parent.add_to_output(&self.label, output),
+            None => output,
+        })
+    }
+}
+
+impl KeyCreate {
+    fn generate(&self, context: &mut Context, parent: Option<&RequestedParent>) -> CommandResult {
+        let KeyCreate { label, id, share_with, closing, .. } = self;
+        let parent = parent.map(|parent| &parent.attributes);
+        let halves = || KeyPairOptions::with_label(label, id.clone(), share_with, closing, parent);
+        let secret = || SecretKeyOptions::with_label(label, id.clone(), share_with, closing, parent);
         match self.kind.kind {
             KeyAlgorithm::Rsa(modulus_size_bits) => {
                 KeyPairCommand::Rsa { modulus_size_bits, public_exponent: 65537, halves: halves() }

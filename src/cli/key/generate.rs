@@ -15,6 +15,7 @@ use strongroom_crypto::{Curve, Edwards, Montgomery, random, slh_dsa};
 use strongroom_keyfile::names::slh_dsa_name;
 use strongroom_model::mechanism;
 use strongroom_model::object::{Template, Value, text};
+use strongroom_model::parent::ParentAttributes;
 use strongroom_model::token::Handle;
 use strongroom_operations::key::find::warn_duplicate_label;
 use strongroom_operations::key::template;
@@ -59,17 +60,18 @@ pub(crate) struct SecretKeyOptions {
 }
 
 impl SecretKeyOptions {
-    /// Returns options with this label. The token's defaults apply to all other attributes.
+    /// Returns options with this label. The token's defaults apply to the attributes that `parent` does not set.
     pub(crate) fn with_label(
         label: &str,
         id: Option<Bytes>,
         share_with: &[String],
         closing: &ApproverOptions,
+        parent: Option<&ParentAttributes>,
     ) -> SecretKeyOptions {
         SecretKeyOptions {
             label: label.into(),
             id,
-            attributes: Vec::new(),
+            attributes: parent.map(|parent| parent.secret.clone()).unwrap_or_default(),
             share_with: share_with.into(),
             closing: closing.clone(),
         }
@@ -235,19 +237,20 @@ pub(crate) struct KeyPairOptions {
 }
 
 impl KeyPairOptions {
-    /// Returns options with this label for both keys. The token's defaults apply to all other attributes.
+    /// Returns options with this label for both keys. The token's defaults apply to the attributes that `parent` does not set.
     pub(crate) fn with_label(
         label: &str,
         id: Option<Bytes>,
         share_with: &[String],
         closing: &ApproverOptions,
+        parent: Option<&ParentAttributes>,
     ) -> KeyPairOptions {
         KeyPairOptions {
             public_label: label.into(),
             private_label: label.into(),
             id,
-            public_attributes: Vec::new(),
-            private_attributes: Vec::new(),
+            public_attributes: parent.map(|parent| parent.public.clone()).unwrap_or_default(),
+            private_attributes: parent.map(|parent| parent.secret.clone()).unwrap_or_default(),
             share_with: share_with.into(),
             closing: closing.clone(),
         }
@@ -260,6 +263,8 @@ fn build_generation_error(error: Error) -> Failure {
         Code::KeySizeRange => Failure::new("That key length is not supported; no key was created.")
             .hint("supported lengths are 16, 24 or 32 bytes for AES; 2048 to 8192 bits in steps of 128 for RSA; and up \
              to 64 KiB for a generic secret."),
+        Code::FunctionNotSupported => Failure::new("The service is too old for this kind of key; no key was created.")
+            .hint("upgrade the service: --for needs 0.7.0."),
         Code::ArgumentsBad => Failure::new("No key was created.")
             .hint("keys can be shared only with crypto users (CU); `strongroom user list` shows them."),
         Code::AttributeValueInvalid => Failure::from(code)

@@ -63,8 +63,8 @@ pub(crate) fn build_not_allowed_error(error: Error, key: &str, other: &str, oper
              as encrypt, or it is not currently usable. ({code})"
         )
         .hint(hint!(
-            "`strongroom key info {key}` shows its usages, which were set at creation. Create a dedicated wrapping \
-             key with `--attributes wrap=true unwrap=true`.",
+            "`strongroom key info {key}` shows its usages, which were set at creation. `strongroom key create NAME --for \
+             wrap` makes a dedicated wrapping key.",
             key = argument(key)
         )),
         Code::KeyUnextractable => {

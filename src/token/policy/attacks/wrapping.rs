@@ -61,7 +61,10 @@ pub(crate) fn check_wrap_allowed(
         search::matches(wrapped.object(), template) && search::matches(&wrapped.object().unmasked(), template)
     };
     if !get_template_attribute(wrapping, CKA_WRAP_TEMPLATE).is_none_or(matches) {
-        return Err(Error::KeyHandleInvalid);
+        return Err(Error::KeyHandleInvalid.because(format_args!(
+            "key {} does not match the CKA_WRAP_TEMPLATE of the wrapping key",
+            key.id()
+        )));
     }
     if !wrapped.flag(CKA_SENSITIVE) {
         return Ok(());
