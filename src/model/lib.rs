@@ -3,7 +3,7 @@
 //!
 //! * [`mechanism`]: one file for each family, and one table row for each mechanism.
 //! * [`flows`]: what a mechanism may do with the bytes of a hidden key. [`recipe`]: what its parent needs.
-//! * [`parent`]: parents that have all that.
+//! * [`parent`]: parents that have all that. [`exposure`]: how a given key can leave the token.
 //! * [`object`]: attributes, templates, attribute rules and search terms.
 //! * [`approval`]: approvers' keys, the acts that need approval, and the statements that approvers sign.
 //! * [`audit`]: audit events, entries, and the verification of their hash chain.
@@ -20,6 +20,7 @@ pub mod audit;
 pub mod backup;
 pub mod ber;
 pub mod config;
+pub mod exposure;
 pub mod flows;
 mod id;
 pub mod key_change;

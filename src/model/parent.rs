@@ -3,7 +3,7 @@
 //! The search for attacks takes its parents from here (`token/policy/attacks/search/parents.rs`).
 
 use crate::object::attribute::MAX_TEMPLATE_DEPTH;
-use crate::object::{AttributeEntry, AttributeType, Template, Value};
+use crate::object::{AttributeEntry, AttributeType, Object, Template, Value};
 use cryptoki_sys::*;
 
 /// What a parent does to other keys.
@@ -204,6 +204,13 @@ fn wrapping_constraints(children: &[ChildUsage]) -> Result<Template, &'static st
         (CKA_WRAP_TEMPLATE, Value::Template(wrapped)),
         (CKA_UNWRAP_TEMPLATE, Value::Template(keys_that_guard_none())),
     ])
+}
+
+/// Returns whether a key's templates are at least as strict as those of [`wrapping_constraints`].
+pub(crate) fn keeps_usages(key: &Object) -> bool {
+    let includes = |kind, wanted: Template| matches!(key.get(kind), Some(Value::Template(template)) if wanted.iter().all(|entry| template.contains(entry)));
+    (includes(CKA_WRAP_TEMPLATE, signing_keys()) || includes(CKA_WRAP_TEMPLATE, decrypting_aes_keys()))
+        && includes(CKA_UNWRAP_TEMPLATE, keys_that_guard_none())
 }
 
 fn any_mechanism() -> AttributeEntry {

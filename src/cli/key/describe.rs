@@ -6,7 +6,7 @@ use super::openings::{KnownOpenings, list_openings};
 use super::result::write_public_data;
 use crate::context::Context;
 use crate::mechanism::key_type_names;
-use crate::output::{CommandResult, Failure, Output, failure};
+use crate::output::{CommandResult, Failure, Output, failure, render_hint};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
@@ -16,6 +16,7 @@ use strongroom_client::admin::Session;
 use strongroom_crypto::{Curve, Edwards, Hash, Montgomery};
 use strongroom_keyfile::names::curve_name;
 use strongroom_keyfile::pem;
+use strongroom_model::exposure::{self, ASSESSED_ATTRIBUTES, TrustRisk};
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_RECIPE_UNMET, Value,
 };
@@ -70,6 +71,8 @@ pub(crate) struct KeyDetails {
     #[serde(flatten)]
     recipe: Option<RecipeDetails>,
     #[serde(flatten)]
+    exposure: ExposureDetails,
+    #[serde(flatten)]
     closed: Option<ClosedKeyDetails>,
     /// The URI by which programs name the key (RFC 7512).
     uri: String,
@@ -99,6 +102,43 @@ impl RecipeDetails {
         };
         RecipeDetails { meets_recipe: unmet == 0, recipe_needs: needs.join("; "), recipe_note }
     }
+}
+
+/// How the key can leave the token, and which others it exposes.
+#[derive(Serialize)]
+struct ExposureDetails {
+    exits: Vec<&'static str>,
+    leaves_token: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    as_parent: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fit_to_be_trusted: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    if_trusted: Option<String>,
+}
+
+/// The terminal omits these fields, because the sentences of [`ExposureDetails`] say the same.
+const FIELDS_ONLY_IN_JSON: [&str; 4] = ["meets_recipe", "recipe_needs", "recipe_note", "exits"];
+
+impl ExposureDetails {
+    fn new(reader: &DescribedKey<'_>, id: &str) -> ExposureDetails {
+        let exposure = exposure::assess(|kind| reader.value(kind));
+        let concerns_trust = [CKA_WRAP, CKA_TRUSTED].into_iter().any(|kind| reader.flag(kind) == Some(true));
+        let risks = Some(&exposure.trust_risks).filter(|_| concerns_trust);
+        ExposureDetails {
+            exits: exposure.exits.iter().map(|exit| exit.name()).collect(),
+            leaves_token: exposure.describe_exits(),
+            as_parent: exposure.children.map(|children| render_hint(children.description())),
+            fit_to_be_trusted: risks.map(Vec::is_empty),
+            if_trusted: risks.and_then(|risks| describe_trust_risks(risks, id)),
+        }
+    }
+}
+
+/// Returns the risks, and the command that helps against the last. Returns `None` if there is no risk.
+pub(super) fn describe_trust_risks(risks: &[TrustRisk], id: &str) -> Option<String> {
+    let advice = render_hint(risks.last()?.advice(id));
+    Some(risks.iter().map(|risk| risk.description()).chain([&*advice]).collect::<Vec<_>>().join(" "))
 }
 
 /// What only a closed key has.
@@ -201,7 +241,9 @@ struct DescribedKey<'a> {
 
 impl DescribedKey<'_> {
     fn read(session: &Session, key: Handle) -> Result<DescribedKey<'_>, Failure> {
-        let kinds: Vec<_> = INFO_ATTRIBUTES.into_iter().chain(KEY_USAGES.map(|(_, kind)| kind)).collect();
+        let mut kinds: Vec<_> = INFO_ATTRIBUTES.into_iter().chain(KEY_USAGES.map(|(_, kind)| kind)).collect();
+        let assessed: Vec<_> = ASSESSED_ATTRIBUTES.into_iter().filter(|kind| !kinds.contains(kind)).collect();
+        kinds.extend(assessed);
         let values = session.attributes(key, &*kinds)?.into_iter().map(Result::ok);
         Ok(DescribedKey {
             reader: AttributeReader { session, key },
@@ -274,7 +316,8 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
         let openings = describe_openings(openings.as_ref());
         closed = Some(ClosedKeyDetails { approvers: approvers.describe_each(), public_key_sha256, openings });
     }
-    let output = Output::record(KeyDetails {
+    let details = Output::record(KeyDetails {
+        exposure: ExposureDetails::new(&reader, &row.id),
         row,
         recipe: reader
             .number(CKA_STRONGROOM_RECIPE_UNMET)
@@ -306,16 +349,20 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
         check_value: reader.format_attribute(CKA_CHECK_VALUE),
         uri: build_pkcs11_uri(&reader)?,
     });
+    let mut shown = details.data().clone();
+    if let Some(fields) = shown.as_object_mut() {
+        fields.retain(|name, _| !FIELDS_ONLY_IN_JSON.contains(&name.as_str()));
+    }
+    let output = details.shown_as(Output::record(shown));
     Ok(match approvers {
         // JSON has names and fingerprints in separate fields, as for `key create`.
         Some(approvers) => {
             let listed =
                 openings.as_ref().map(|known| Vec::from_iter(known.openings.iter().map(opening_to_json)));
-            Output::record(output.data())
+            output
                 .with("approvers", approvers.to_json())
                 .with("openings", json!(listed))
                 .with("openings_unknown_at", json!(openings.map(|known| known.missing_hosts)))
-                .shown_as(output)
         }
         None => output,
     })

@@ -71,8 +71,10 @@ pub const CKA_STRONGROOM_APPROVERS: AttributeType = CKA_VENDOR_DEFINED as Attrib
 /// Vendor attribute: how many of its approvers a closed key needs.
 pub const CKA_STRONGROOM_APPROVALS_NEEDED: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0021;
 
-/// The bit mask of `recipe::unmet_requirements`. Only the command reads it, because its protocol carries no templates.
+/// The bit mask of `recipe::unmet_requirements`. Only the command reads it, because its protocol returns no templates.
 pub const CKA_STRONGROOM_RECIPE_UNMET: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0016;
+/// The result of `parent::keeps_usages`. It too is only for the command.
+pub const CKA_STRONGROOM_KEEPS_USAGES: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0019;
 
 /// The flags that permit an operation with a key. Signed statements and sealed session copies depend on this order.
 pub const USAGES: [AttributeType; 11] = [

@@ -44,12 +44,12 @@ use strongroom_model::approval::acts;
 use strongroom_model::key_change::check_expected_attributes;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
-    self, AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RECIPE_UNMET,
-    CKA_STRONGROOM_SHARED_WITH,
+    self, AttributeType, CKA_STRONGROOM_KEEPS_USAGES, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER,
+    CKA_STRONGROOM_RECIPE_UNMET, CKA_STRONGROOM_SHARED_WITH,
 };
 use strongroom_model::object::{Object, Template, Value};
 use strongroom_model::token::{Handle, Role};
-use strongroom_model::{Id, recipe};
+use strongroom_model::{Id, exposure};
 use strongroom_store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 /// Formats the attribute names in a template for the audit log.
@@ -232,7 +232,7 @@ impl Token {
         ResultSize::default().read_row(kinds, |kind| self.read_attribute(access, found.as_ref(), &key, kind))
     }
 
-    /// Like [`Token::attributes`], but also knows `CKA_STRONGROOM_RECIPE_UNMET`, which only a parent key has.
+    /// Like [`Token::attributes`], but also knows those of [`exposure::compute_attribute`].
     pub fn attributes_for_command(
         &self,
         access: Access<'_>,
@@ -240,9 +240,12 @@ impl Token {
         kinds: &[AttributeType],
     ) -> Result<Vec<Result<Value>>> {
         let mut values = self.attributes(access, handle, kinds)?;
-        if let Some(position) = kinds.iter().position(|kind| *kind == CKA_STRONGROOM_RECIPE_UNMET) {
-            let unmet = recipe::unmet_requirements(&self.resolve_to_describe(access, handle)?.1);
-            values[position] = unmet.map(Value::Ulong).ok_or(Error::AttributeTypeInvalid);
+        for computed in [CKA_STRONGROOM_RECIPE_UNMET, CKA_STRONGROOM_KEEPS_USAGES] {
+            if let Some(position) = kinds.iter().position(|kind| *kind == computed) {
+                let value =
+                    exposure::compute_attribute(&self.resolve_to_describe(access, handle)?.1, computed);
+                values[position] = value.ok_or(Error::AttributeTypeInvalid);
+            }
         }
         Ok(values)
     }
