@@ -4,6 +4,7 @@
 //! The rules depend only on the keys passed to them, and copying a key keeps the old handle. The attacker's knowledge
 //! therefore only grows, and the search runs to a fixed point with no bound on the number of calls. `keys` models keys
 //! and calls, `facts` the deductions, `leaks` what mechanisms reveal, and `trace` prints the calls of an attack.
+//! `parents` adds the keys of `key create --for`, and checks what `key info` says.
 //!
 //! It covers usages and copies. It treats ciphers as black boxes, and ignores what `flows.rs` refuses besides.
 //! Usage flags are taken at face value. The only cryptographic assumptions are that a cipher hides what it wraps, and
@@ -19,7 +20,7 @@
 //! * KEMs. Their keys neither wrap nor derive, and a test fails if that changes.
 //! * Shared keys, with which grantees may do less than the owner. A test calls each derivation and fails if one copies
 //!   its base key without counting as a copy.
-//! * CKA_WRAP_TEMPLATE, which only rejects keys that could otherwise be wrapped.
+//! * CKA_WRAP_TEMPLATE outside `parents`. It only rejects keys that could otherwise be wrapped.
 //! * CKA_ALLOWED_MECHANISMS lists other than none and HKDF alone. A list never changes, and the rules only test whether
 //!   it includes a mechanism that reveals derived values.
 //! * Derived key lengths other than one that violates each length rule.
@@ -31,6 +32,7 @@ mod leaks;
 mod login;
 mod memo;
 mod page;
+mod parents;
 mod shape_set;
 mod trace;
 

@@ -13,8 +13,8 @@ use cryptoki_sys::*;
 use std::collections::HashMap;
 use std::rc::Rc;
 use strongroom_model::mechanism::strength;
-use strongroom_model::object::Value;
 use strongroom_model::object::template::{self, CallerRole, Origin};
+use strongroom_model::object::{Template, Value};
 
 /// The origin of a key value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ pub(crate) struct ModelledKeyValue {
     pub(crate) origins: Vec<(ShapeSet, HandleOrigin)>,
     /// The handles to this key that the attacker gained in the last round of the search.
     new_handles: ShapeSet,
-    derived_values: Vec<(Derivation, usize)>,
+    pub(super) derived_values: Vec<(Derivation, usize)>,
     wrapping: ShapeSet,
     unwrapping: ShapeSet,
     /// The `KeyAttributeSet` index of a handle to this key that can decrypt the keys wrapped under it, if the attacker has
@@ -116,7 +116,7 @@ pub(crate) struct AttackSearch {
     pub shapes: AttributeSetTable,
     pub secrets: Vec<ModelledKeyValue>,
     /// The keys that external partners sent, as pairs of value indices (wrapping key, wrapped key).
-    partner_keys: Vec<(usize, usize)>,
+    pub(super) partner_keys: Vec<(usize, usize)>,
     leaks: MechanismLeaks,
     /// The largest key size in bits that the attacker can brute-force.
     brute_force_bits: u64,
@@ -131,6 +131,22 @@ impl AttackSearch {
         shapes: AttributeSetTable,
         brute_force_bits: u64,
         trusted: TrustedKeyUsage,
+    ) -> AttackSearch {
+        AttackSearch::with_keys(shapes, brute_force_bits, |search| {
+            let yes = |kind| (kind, Value::Bool(true));
+            let mut uses = vec![yes(CKA_WRAP)];
+            if trusted == TrustedKeyUsage::WrapsAndUnwraps {
+                uses.push(yes(CKA_UNWRAP));
+            }
+            search.add_trusted_key(uses);
+        })
+    }
+
+    /// Begins with every key that a caller can generate or import, and with those that `add_keys` adds.
+    pub(super) fn with_keys(
+        shapes: AttributeSetTable,
+        brute_force_bits: u64,
+        add_keys: impl FnOnce(&mut AttackSearch),
     ) -> AttackSearch {
         let mut search = AttackSearch {
             leaks: MechanismLeaks::probe(shapes.allowed, &shapes.rows),
@@ -152,7 +168,7 @@ impl AttackSearch {
             let created = search.shapes.creatable_shapes(kind, Origin::Created);
             search.add_handles(own, &created, HandleOrigin::Create);
         }
-        search.add_trusted_key(trusted);
+        add_keys(&mut search);
         search.add_public_and_weak_keys();
         search.add_partner_keys();
         search.add_derived_values();
@@ -175,25 +191,23 @@ impl AttackSearch {
         self.secrets.len() - 1
     }
 
-    fn add_generated_key(&mut self, kind: KeyKind, shape: usize) -> usize {
+    pub(super) fn add_generated_key(&mut self, kind: KeyKind, shape: usize) -> usize {
         let value = self.add_value(kind, ValueOrigin::Generated(shape));
         self.add_handles(value, &[shape].into_iter().collect(), HandleOrigin::Generate);
         value
     }
 
-    fn add_trusted_key(&mut self, which: TrustedKeyUsage) {
-        let yes = |kind| (kind, Value::Bool(true));
-        let mut uses = vec![yes(CKA_WRAP)];
-        if which == TrustedKeyUsage::WrapsAndUnwraps {
-            uses.push(yes(CKA_UNWRAP));
-        }
-        let key =
-            self.shapes.create_shape(KeyKind::Aes256, Origin::Generated, uses).expect("an officer's key");
+    /// Adds an AES-256 key that was generated with `attributes`, and that an officer trusts.
+    pub(super) fn add_trusted_key(&mut self, attributes: Template) -> usize {
+        let key = self
+            .shapes
+            .create_shape(KeyKind::Aes256, Origin::Generated, attributes)
+            .expect("an officer's key");
         let trusted = vec![(CKA_TRUSTED, Value::Bool(true))];
         let object =
             template::modify(self.shapes.all[key].key.object(), trusted, CallerRole::Officer).expect("trust");
         let shape = self.shapes.intern(KeyKind::Aes256, object);
-        self.add_generated_key(KeyKind::Aes256, shape);
+        self.add_generated_key(KeyKind::Aes256, shape)
     }
 
     /// Adds each key pair's public key to the attack search, both generated and imported. Marks keys that are short
@@ -260,7 +274,7 @@ impl AttackSearch {
         }
     }
 
-    fn add_derived_value(&mut self, base: usize, derivation: Derivation) -> usize {
+    pub(super) fn add_derived_value(&mut self, base: usize, derivation: Derivation) -> usize {
         let value = self.add_value(KeyKind::Generic, ValueOrigin::Derived(base, derivation));
         self.secrets[base].derived_values.push((derivation, value));
         value
@@ -280,7 +294,7 @@ impl AttackSearch {
         true
     }
 
-    fn mark_disclosed(&mut self, value: usize, how: Disclosure) -> bool {
+    pub(super) fn mark_disclosed(&mut self, value: usize, how: Disclosure) -> bool {
         let new = self.secrets[value].disclosure.is_none();
         if new {
             self.secrets[value].disclosure = Some(how);
@@ -413,7 +427,7 @@ impl AttackSearch {
 
     /// Returns whether the rules must keep a key value secret. This covers sensitive or non-extractable keys, a
     /// partner's keys once they are unwrapped, and keys derived from such a key if the attacker does not know it.
-    fn must_stay_secret(&self, value: usize) -> bool {
+    pub(super) fn must_stay_secret(&self, value: usize) -> bool {
         let (mut root, mut direct) = (value, None);
         while let ValueOrigin::Derived(base, derivation) = self.secrets[root].source {
             (root, direct) = (base, Some(derivation));

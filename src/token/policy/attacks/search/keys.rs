@@ -42,7 +42,8 @@ const SHAPE_FLAGS: [(u64, &str); 14] = [
 ];
 
 /// The other attributes by which owners constrain a key, with their text in an attack trace.
-const CONSTRAINT_ATTRIBUTES: [(u64, &str); 3] = [
+const CONSTRAINT_ATTRIBUTES: [(u64, &str); 4] = [
+    (CKA_WRAP_TEMPLATE, " with CKA_WRAP_TEMPLATE"),
     (CKA_UNWRAP_TEMPLATE, " with CKA_UNWRAP_TEMPLATE"),
     (CKA_DERIVE_TEMPLATE, " with CKA_DERIVE_TEMPLATE"),
     (CKA_ALLOWED_MECHANISMS, " for HKDF alone"),
@@ -227,8 +228,8 @@ enum ShapeQuery {
     Derive(usize, Derivation, usize),
 }
 
-/// What makes a `KeyAttributeSet` unique: the key kind, the boolean attributes, and the sizes of the constraint attributes.
-type ShapeIdentity = (KeyKind, u32, [usize; 3]);
+/// What makes a `KeyAttributeSet` unique: the key kind, the boolean attributes, and the encoded constraint attributes.
+type ShapeIdentity = (KeyKind, u32, Vec<u8>);
 
 /// Every `KeyAttributeSet` (a key's attributes without its value) seen so far, with memoised results of the rules.
 pub(crate) struct AttributeSetTable {
@@ -281,14 +282,29 @@ impl AttributeSetTable {
         }
     }
 
+    /// Also tries the calls that a parent's constraints may leave as the only ones: each mechanism of a derivation, and a
+    /// template that asks for nothing.
+    pub(super) fn for_constrained_parents(mut self) -> AttributeSetTable {
+        self.calls =
+            Derivation::ALL.map(|derivation| (derivation, Rc::new(derivation_calls(derivation)))).into();
+        for kind in KeyKind::SECRET {
+            let mut templates = self.templates[&kind].to_vec();
+            templates.push(templates[0][..2].to_vec());
+            self.templates.insert(kind, Rc::new(templates));
+        }
+        self
+    }
+
     pub(crate) fn intern(&mut self, kind: KeyKind, object: Object) -> usize {
         let flags = (0..)
             .zip(SHAPE_FLAGS)
             .fold(0, |bits, (intern, (flag, _))| bits | u32::from(object.flag(flag)) << intern);
-        let constraints = CONSTRAINT_ATTRIBUTES.map(|(kind, _)| match object.get(kind) {
-            Some(Value::Template(template)) => template.len(),
-            word => usize::from(word.is_some()),
-        });
+        let constraints: Template = CONSTRAINT_ATTRIBUTES
+            .iter()
+            .filter_map(|(kind, _)| Some((*kind, object.get(*kind)?.clone())))
+            .collect();
+        let constraints =
+            if constraints.is_empty() { Vec::new() } else { Object::new(constraints).encode().to_vec() };
         let (all, rows) = (&mut self.all, &self.rows);
         *self.indices.entry((kind, flags, constraints)).or_insert_with(|| {
             let key = Key::new(object);
@@ -411,7 +427,9 @@ impl AttributeSetTable {
             let flags = &template[2..];
             // Skip templates that omit the protection attributes. They leave the protection unchanged, and so does the
             // template that repeats the current values.
-            let lacks_protection = kind != RsaPublic && kind != EcPublic && flags[0].0 != CKA_SENSITIVE;
+            let lacks_protection = kind != RsaPublic
+                && kind != EcPublic
+                && flags.first().is_none_or(|(first, _)| *first != CKA_SENSITIVE);
             if lacks_protection || flags.iter().any(|(_, value)| !matches!(value, Value::Bool(_))) {
                 continue;
             }
