@@ -47,6 +47,10 @@
 /* The name of the user who gave the object to its owner (a deleted user's id), empty if its owner made it; read only. */
 #define CKA_STRONGROOM_GIVEN_BY (CKA_VENDOR_DEFINED | 0x53520015UL)
 
+/* CK_BBOOL of RSA keys, false when absent, set only at creation (`strongroom key transport create`). Such a key needs
+ * CKA_END_DATE, which can only move earlier. Unlike other keys, it does not unwrap after that date. */
+#define CKA_STRONGROOM_TRANSPORT (CKA_VENDOR_DEFINED | 0x53520018UL)
+
 /* Both of these in the template of a new private or secret token key make it a closed key, which works only while its
  * approvers have opened it (docs/reference/two-person-control.md); read only afterwards. The first has the public lines of 2 to 16
  * registered approvers, as `strongroom approver list --json` shows them, one on each line, and is empty for other keys.

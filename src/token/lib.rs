@@ -56,7 +56,7 @@ pub use objects::restrictions::describe_unreadable_restrictions;
 pub use objects::sealed::SealedObject;
 #[cfg(feature = "fuzzing")]
 pub use objects::sealed::fuzzing as sealed_fuzzing;
-pub use objects::transport_keys::UnlimitedTransportKey;
+pub use objects::transport_keys::UnmarkedTransportKey;
 pub use objects::{idempotency, profile};
 pub use open_check::OpenFailure;
 pub use record_import::ImportOutcome;

@@ -47,30 +47,40 @@ pub(crate) fn check_keys(check: String, token: &Token) -> impl Iterator<Item = F
 }
 
 /// Names each key, however many there are, because each needs a command of its own.
-fn check_transport_keys(check: String, token: &Token) -> Option<Finding> {
+fn check_transport_keys(check: String, token: &Token) -> Vec<Finding> {
     let (keys, unexamined) =
-        match (token.find_unlimited_transport_keys(), token.count_private_rsa_public_keys()) {
+        match (token.find_unmarked_transport_keys(), token.count_private_rsa_public_keys()) {
             (Ok(keys), Ok(unexamined)) => (keys, unexamined),
             (Err(error), _) | (_, Err(error)) => {
                 error.log();
-                return Some(Finding::error(check, error.meaning(), "Run `strongroom verify`."));
+                return vec![Finding::error(check, error.meaning(), "Run `strongroom verify`.")];
             }
         };
     if keys.is_empty() {
         let found = "some RSA pairs are visible only to their owners, who check for transport keys of 0.5.0 or earlier: \
                      `strongroom key info` shows those with the use unwrap alone, and no allowed mechanisms";
-        return (unexamined > 0).then(|| Finding::none(check, found));
+        return Vec::from_iter((unexamined > 0).then(|| Finding::none(check, found)));
     }
-    let names: Vec<_> = keys.iter().map(|key| format!("{} ({})", key.label, key.id)).collect();
-    let found = format!(
-        "these look like transport keys of 0.5.0 or earlier, which reveal a wrapped file's key to whoever has the file \
-         and the owner's PIN: {}",
-        names.join(", ")
-    );
-    let next = "The owner runs `strongroom key info ID`. If the key only unwraps, lists no allowed mechanisms, and is no \
-     program's own, they import any file that still waits, and run `strongroom key delete ID --with-public` for all these \
-     IDs. `strongroom key transport create` makes a safe key.";
-    Some(Finding::warning(check, found, next))
+    let kinds = [
+        (
+            true,
+            "0.5.0 or earlier, which reveal a wrapped file's key to whoever has the file and the owner's PIN",
+        ),
+        (
+            false,
+            "0.6.0, with which the owner's PIN can import a wrapped file again, also after their end date",
+        ),
+    ];
+    let next = "The owner runs `strongroom key info ID`. If the key only unwraps, and is no program's own, they import any file \
+     that still waits, and run `strongroom key delete ID --with-public` for all these IDs. `strongroom key transport create` \
+     makes a safe key.";
+    let warn = |(allows_oaep, kind): (bool, &str)| {
+        let matching = keys.iter().filter(|key| key.allows_oaep == allows_oaep);
+        let names: Vec<_> = matching.map(|key| format!("{} ({})", key.label, key.id)).collect();
+        let found = format!("these look like transport keys of {kind}: {}", names.join(", "));
+        (!names.is_empty()).then(|| Finding::warning(check.clone(), found, next))
+    };
+    kinds.into_iter().filter_map(warn).collect()
 }
 
 /// Warns about key versions that have been pending for more than a week, because their rotation was probably forgotten.

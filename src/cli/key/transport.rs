@@ -13,14 +13,16 @@ use cryptoki_sys::*;
 use serde_json::json;
 use std::path::PathBuf;
 use std::sync::Arc;
+use strongroom_base::error::Code;
 use strongroom_base::format::hex;
 use strongroom_base::hint::hint;
-use strongroom_base::notices::note_skipped;
+use strongroom_base::notices::{note_skipped, queue_notice};
 use strongroom_crypto::Secret;
 use strongroom_crypto::pkcs8::{self, PublicKey};
 use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
 use strongroom_model::mechanism::{Key, rsa_weakness};
-use strongroom_model::object::{Object, Value, text, transport};
+use strongroom_model::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_TRANSPORT};
+use strongroom_model::object::{Object, Template, Value, text, transport};
 use strongroom_operations::key::names::argument;
 use strongroom_operations::key::state::date_days_from_now;
 use strongroom_operations::key::template;
@@ -35,7 +37,7 @@ pub(crate) enum TransportCommand {
         /// The length of its modulus: 3072 or 4096.
         #[arg(long, value_name = "BITS", default_value_t = 3072, value_parser = clap::value_parser!(u64).range(3072..=4096))]
         modulus_size_bits: u64,
-        /// How many days from today it may be used.
+        /// How many days from today it may be used. That date cannot be extended.
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=366))]
         days: u32,
     },
@@ -90,9 +92,9 @@ impl Run for TransportCommand {
         let mut public = [both.clone(), not(&[CKA_ENCRYPT, CKA_VERIFY, CKA_VERIFY_RECOVER])].concat();
         public.extend([(CKA_WRAP, Value::Bool(true)), (CKA_MODULUS_BITS, Value::Ulong(bits))]);
         let mut private = [both, not(&[CKA_DECRYPT, CKA_SIGN, CKA_EXTRACTABLE])].concat();
-        private.push((CKA_UNWRAP, Value::Bool(true)));
+        private.extend([CKA_UNWRAP, CKA_STRONGROOM_AUDIT_USE].map(|kind| (kind, Value::Bool(true))));
         let (public, private) = (template(public, &[], &[]), template(private, &[], &[]));
-        let (_, id) = generate_pair(context, "rsa-pkcs-key-pair-gen", public, private)?;
+        let id = generate_marked_pair(context, public, private)?;
         let last = attributes::format_value(&Value::Date(Some(last)));
         Ok(Output::message(
             hint!(
@@ -105,6 +107,30 @@ impl Run for TransportCommand {
             json!({ "label": label, "id": id, "end_date": last }),
         ))
     }
+}
+
+/// Generates a transport key, and returns the ID of its private key. A service that does not know the mark gets a key without it.
+fn generate_marked_pair(
+    context: &mut Context,
+    public: Template,
+    private: Template,
+) -> Result<String, Failure> {
+    let mut generate = |public, private| generate_pair(context, "rsa-pkcs-key-pair-gen", public, private);
+    let marked =
+        |template: &Template| [&template[..], &[(CKA_STRONGROOM_TRANSPORT, Value::Bool(true))]].concat();
+    let (_, id) = match generate(marked(&public), marked(&private)) {
+        Err(failure) if failure.reasons().any(|reason| reason.code() == Code::AttributeTypeInvalid) => {
+            let ids = generate(public, private)?;
+            queue_notice(
+                "The service is older than 0.7.0, so programs can still unwrap with this key after its date. Delete it after the \
+                 import."
+                    .into(),
+            );
+            ids
+        }
+        generated => generated?,
+    };
+    Ok(id)
 }
 
 impl WrapFor {

@@ -66,6 +66,8 @@ pub const CKA_STRONGROOM_RETIRED: AttributeType = CKA_VENDOR_DEFINED as Attribut
 pub const CKA_STRONGROOM_MADE_AT: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0014;
 /// Vendor attribute: the user who transferred the object to its owner. Stored as a user ID, and read as a name.
 pub const CKA_STRONGROOM_GIVEN_BY: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0015;
+/// Vendor attribute: the key is a transport key, which does nothing after its end date (`transport.rs`).
+pub const CKA_STRONGROOM_TRANSPORT: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0018;
 /// Vendor attribute: the public keys of the approvers who open the key, one per line. It makes a new key a closed key.
 pub const CKA_STRONGROOM_APPROVERS: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0020;
 /// Vendor attribute: how many of its approvers a closed key needs.
@@ -132,7 +134,8 @@ attributes! {
         CKA_SIGN_RECOVER, CKA_VERIFY, CKA_VERIFY_RECOVER, CKA_DERIVE, CKA_EXTRACTABLE, CKA_LOCAL,
         CKA_NEVER_EXTRACTABLE, CKA_ALWAYS_SENSITIVE, CKA_MODIFIABLE, CKA_COPYABLE, CKA_DESTROYABLE,
         CKA_ALWAYS_AUTHENTICATE, CKA_WRAP_WITH_TRUSTED, CKA_ENCAPSULATE, CKA_DECAPSULATE,
-        CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_CLOSED;
+        CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_TRANSPORT,
+        CKA_STRONGROOM_CLOSED;
     Ulong: CKA_CLASS, CKA_KEY_TYPE, CKA_CERTIFICATE_TYPE, CKA_CERTIFICATE_CATEGORY, CKA_JAVA_MIDP_SECURITY_DOMAIN,
         CKA_NAME_HASH_ALGORITHM, CKA_KEY_GEN_MECHANISM, CKA_MODULUS_BITS, CKA_VALUE_LEN, CKA_PROFILE_ID,
         CKA_OBJECT_VALIDATION_FLAGS, CKA_STRONGROOM_VERSION, CKA_PARAMETER_SET, CKA_VALUE_BITS,

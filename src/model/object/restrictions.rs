@@ -38,7 +38,7 @@ use super::attribute::{
     AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_SUSPENDED,
     CKA_STRONGROOM_VERSION,
 };
-use super::{Object, Template, Value, version};
+use super::{Object, Template, Value, transport, version};
 use crate::object::family::ActiveVersion;
 use cryptoki_sys::*;
 use legacy_attributes::WRITTEN_TO_VERSIONS_MARKER;
@@ -103,6 +103,7 @@ impl RestrictionRule {
     /// Returns whether this restriction can only be tightened for `key`. CKA_MODIFIABLE does not prevent a resumption.
     fn is_permanent_for(&self, key: &Object) -> bool {
         self.is_permanent
+            || self.kind == CKA_END_DATE && transport::is_marked(key)
             || self.kind != CKA_STRONGROOM_SUSPENDED && key.get(CKA_MODIFIABLE) == Some(&Value::Bool(false))
     }
 }

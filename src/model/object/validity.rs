@@ -3,10 +3,10 @@
 //! Days are in UTC, and both dates are included. A missing date is no limit. Before the first day a key cannot be
 //! used at all. After the last day it protects nothing new (sign, encrypt, wrap, derive), but what it protected
 //! before can still be verified, decrypted and unwrapped. NIST SP 800-57 part 1 §5.3.5 calls this the originator's
-//! and the recipient's usage period. A retired version also keeps deriving.
+//! and the recipient's usage period. A retired version also keeps deriving, and a transport key keeps nothing.
 //! The dates of certificates are for information only (PKCS#11 3.2 §4.6.2).
 
-use super::{AttributeType, Object, Value, version};
+use super::{AttributeType, Object, Value, transport, version};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 
@@ -20,6 +20,7 @@ pub struct Validity {
     until: Day,
     /// A retired version's end date cannot be extended, and its old data may need derived keys, so it keeps deriving.
     is_retired: bool,
+    is_transport_key: bool,
 }
 
 /// The usages that remain allowed after a key's end date.
@@ -31,6 +32,7 @@ const USAGES_ALLOWED_AFTER_EXPIRY: [AttributeType; 5] =
 pub enum ValidityError {
     NotYetValid,
     Expired,
+    TransportKeyExpired,
 }
 
 impl Validity {
@@ -48,6 +50,7 @@ impl Validity {
                 from: start.map_or(Day::MIN, |date| day(&date).unwrap_or(Day::MAX)),
                 until: end.map_or(Day::MAX, |date| day(&date).unwrap_or(Day::MIN)),
                 is_retired: version::is_retired(object),
+                is_transport_key: transport::is_marked(object),
             }),
         }
     }
@@ -57,6 +60,8 @@ impl Validity {
     pub fn check_usage_on(&self, usage: AttributeType, today: Day) -> std::result::Result<(), ValidityError> {
         if today < self.from {
             Err(ValidityError::NotYetValid)
+        } else if today > self.until && self.is_transport_key {
+            Err(ValidityError::TransportKeyExpired)
         } else if today > self.until
             && !USAGES_ALLOWED_AFTER_EXPIRY.contains(&usage)
             && !(self.is_retired && usage == CKA_DERIVE)
@@ -74,7 +79,7 @@ pub fn end_of_day(date: &[u8; 8]) -> Option<u64> {
 }
 
 /// Validates an object's dates: `AttributeValueInvalid` if one is invalid, `TemplateInconsistent` if the start is after
-/// the end.
+/// the end, and `TemplateIncomplete` for a transport key without an end.
 pub(crate) fn validate_dates(object: &Object) -> Result<()> {
     let date = |kind| match object.get(kind) {
         Some(Value::Date(Some(date))) => day(date).map(Some).ok_or_else(|| {
@@ -86,6 +91,9 @@ pub(crate) fn validate_dates(object: &Object) -> Result<()> {
         (Some(start), Some(end)) if start > end => {
             Err(Error::TemplateInconsistent.because("CKA_START_DATE is after CKA_END_DATE"))
         }
+        (_, None) if transport::is_marked(object) => Err(Error::TemplateIncomplete.because(
+            "a transport key needs CKA_END_DATE, so one that has expired gets no new version: create another",
+        )),
         _ => Ok(()),
     }
 }

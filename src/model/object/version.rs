@@ -13,7 +13,7 @@ use super::attribute::{
     CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
 };
 use super::rules::{AttributeRules, COMPUTED_BY_TOKEN, OFFICER_ONLY, SECRET_MATERIAL, SET_BY_MECHANISM};
-use super::{Object, Template, Value};
+use super::{Object, Template, Value, transport};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
 
@@ -50,19 +50,19 @@ pub fn is_expired(object: &Object, today: [u8; 8]) -> bool {
     end_date(object).is_some_and(|last| last < today)
 }
 
-/// Returns the key with its end date removed if that has passed.
+/// Returns the key with its end date removed if that has passed, unless it is a transport key.
 pub fn clear_expired_end_date(object: &Object, today: [u8; 8]) -> Object {
     let mut object = object.clone();
-    if is_expired(&object, today) {
+    if is_expired(&object, today) && !transport::is_marked(&object) {
         object.set(CKA_END_DATE, Value::Date(None));
     }
     object
 }
 
-/// Whether a key's end date may be set to `date`. The end date of a retired version can only be moved earlier,
-/// except by the approvers of a closed key: a former root signs revocation lists for as long as its certificates live.
+/// Whether a key's end date may be set to `date`. That of a transport key can only be moved earlier. So can that of a retired
+/// version, except by the approvers of a closed key: a former root signs revocation lists for as long as its certificates live.
 pub(crate) fn can_set_end_date(object: &Object, date: &Value) -> bool {
-    if !is_retired(object) || object.is_closed() {
+    if (!is_retired(object) || object.is_closed()) && !transport::is_marked(object) {
         return true;
     }
     end_date(object).is_none_or(|last| matches!(date, Value::Date(Some(date)) if *date <= last))

@@ -163,6 +163,9 @@ fn check_validity_dates(key: &Key, usage: u64) -> Result<()> {
             "is past its CKA_END_DATE, and can only be used on existing data, for example to decrypt or verify",
             key.id(),
         ),
+        Err(ValidityError::TransportKeyExpired) => {
+            ("is a transport key, and is past its CKA_END_DATE", key.id())
+        }
     };
     Err(Error::KeyFunctionNotPermitted.because(format_args!("key {object} {attribute}")))
 }

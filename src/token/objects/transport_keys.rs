@@ -11,16 +11,18 @@ use strongroom_model::Id;
 use strongroom_model::object::{Value, search, transport};
 use strongroom_store::RecordKind;
 
-/// A private key that may unwrap with RSA-OAEP what was wrapped for it with RSA-AES.
+/// A private key that looks like a transport key, but unwraps after its end date too.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub struct UnlimitedTransportKey {
+pub struct UnmarkedTransportKey {
     /// The label of its public key.
     pub label: String,
     pub id: Id,
+    /// Whether it may also unwrap with RSA-OAEP what was wrapped for it with RSA-AES.
+    pub allows_oaep: bool,
 }
 
 impl Token {
-    pub fn find_unlimited_transport_keys(&self) -> Result<Vec<UnlimitedTransportKey>> {
+    pub fn find_unmarked_transport_keys(&self) -> Result<Vec<UnmarkedTransportKey>> {
         let anonymous = Access { login: None, write: false, session: 0 };
         let store = self.refresh_and_get_store()?;
         let scopes = list_scopes_with_private_keys(&store)?;
@@ -34,7 +36,7 @@ impl Token {
         for handle in self.find(anonymous, &wanted)? {
             let (_, public) = self.resolve_to_describe(anonymous, handle)?;
             let public = public.object();
-            if !transport::resembles_unlimited_key(public) {
+            if !transport::resembles_unmarked_key(public) {
                 continue;
             }
             let terms = search::search_terms_for_template(&vec![
@@ -43,7 +45,11 @@ impl Token {
             ]);
             for id in store.find_ids(RecordKind::Object, &scopes, &terms)? {
                 let label = String::from_utf8_lossy(public.bytes(CKA_LABEL)).into_owned();
-                found.push(UnlimitedTransportKey { label, id });
+                found.push(UnmarkedTransportKey {
+                    label,
+                    id,
+                    allows_oaep: public.get(CKA_ALLOWED_MECHANISMS).is_none(),
+                });
             }
         }
         found.sort();
@@ -51,7 +57,7 @@ impl Token {
         Ok(found)
     }
 
-    /// Counts the RSA public keys with CKA_PRIVATE, which [`Token::find_unlimited_transport_keys`] cannot examine.
+    /// Counts the RSA public keys with CKA_PRIVATE, which [`Token::find_unmarked_transport_keys`] cannot examine.
     pub fn count_private_rsa_public_keys(&self) -> Result<usize> {
         let store = self.refresh_and_get_store()?;
         let mut scopes = list_scopes_with_private_keys(&store)?;

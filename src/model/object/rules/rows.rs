@@ -13,7 +13,7 @@ use crate::object::attribute::{
     AttributeType, CKA_NSS_DB, CKA_NSS_EMAIL, CKA_STRONGROOM_APPROVALS_NEEDED, CKA_STRONGROOM_APPROVERS,
     CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER,
     CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_SUSPENDED,
-    CKA_STRONGROOM_VERSION,
+    CKA_STRONGROOM_TRANSPORT, CKA_STRONGROOM_VERSION,
 };
 use cryptoki_sys::*;
 
@@ -217,6 +217,7 @@ const RSA_PUBLIC_RULES: &[AttributeRule] = &[
     bytes(CKA_MODULUS_BITS, REQUIRED_ON_GENERATE),
     bytes(CKA_PUBLIC_EXPONENT, REQUIRED_ON_CREATE),
     rule_defaulting_to_attribute(CKA_VERIFY_RECOVER, CKA_VERIFY, USAGE_FLAGS),
+    bytes(CKA_STRONGROOM_TRANSPORT, 0),
 ];
 
 /// RSA private keys (§6.1.3). An import may leave out the primes if it has n, e and d.
@@ -229,6 +230,7 @@ const RSA_PRIVATE_RULES: &[AttributeRule] = &[
     bytes(CKA_EXPONENT_1, SET_BY_MECHANISM | SECRET_MATERIAL),
     bytes(CKA_EXPONENT_2, SET_BY_MECHANISM | SECRET_MATERIAL),
     bytes(CKA_COEFFICIENT, SET_BY_MECHANISM | SECRET_MATERIAL),
+    bytes(CKA_STRONGROOM_TRANSPORT, 0),
 ];
 
 /// Public keys of elliptic curves (§6.3.3). Such key pairs are for signatures and key agreement, not for
