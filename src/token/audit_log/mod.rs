@@ -18,7 +18,7 @@ use crate::records::user::AUDIT_KEY_FIELD;
 use crate::records::user_keys;
 use crate::transaction::{WriteDurability, ignore_disk_full};
 use crate::{Access, Login, Token};
-use cryptoki_sys::{CKA_PUBLIC_KEY_INFO, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
+use cryptoki_sys::{CKA_LOCAL, CKA_PUBLIC_KEY_INFO, CKA_TRUSTED, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -159,13 +159,19 @@ impl Token {
         entry
     }
 
-    /// Records that a key was wrapped. For a session key that is no copy of a token key, does so only if its use is
-    /// audited.
+    /// Records that a key was wrapped. An entry costs 150 times as much as a wrap, so a session key gets one only if it is a copy
+    /// of a token key, if its use is audited, or if it is hidden and leaves under a trusted key. Of the last kind, one that was
+    /// generated is exempt: it is the data key of envelope encryption, and no other key has its value.
     pub fn record_wrap(&self, access: Access<'_>, key: &Key, wrapping: &Key, mechanism: &str) -> Result<()> {
-        if !key.is_token() && !key.is_session_copy() && !key.audits_use() {
+        let is_known_to_log = key.is_token() || key.is_session_copy();
+        let may_be_twin = || wrapping.flag(CKA_TRUSTED) && key.is_hidden() && !key.flag(CKA_LOCAL);
+        if !is_known_to_log && !key.audits_use() && !may_be_twin() {
             return Ok(());
         }
         let mut entry = PendingAuditEntry::of(Event::Wrap).object(key.audit_id());
+        if !is_known_to_log {
+            entry = entry.with_public_key_hashes([key.object()]);
+        }
         entry.limit_subject = access.login.is_none().then(|| rate_limit_bucket(Event::Wrap, key));
         self.record_audit_event(
             access,
