@@ -20,6 +20,7 @@ mod result;
 mod rotate;
 mod transport;
 mod versions;
+mod warnings;
 mod wrap;
 
 pub(crate) use result::write_public_data;

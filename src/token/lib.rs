@@ -57,6 +57,7 @@ pub use objects::sealed::SealedObject;
 #[cfg(feature = "fuzzing")]
 pub use objects::sealed::fuzzing as sealed_fuzzing;
 pub use objects::transport_keys::UnmarkedTransportKey;
+pub use objects::trusted_keys::TrustedKey;
 pub use objects::{idempotency, profile};
 pub use open_check::OpenFailure;
 pub use record_import::ImportOutcome;

@@ -9,6 +9,7 @@ pub(crate) use expiry::abridge_names;
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;
 use strongroom_model::Id;
+use strongroom_model::exposure::TrustRisk;
 use strongroom_model::object::Value;
 use strongroom_operations::certificate::expiry;
 use strongroom_token::audit::format_audit_timestamp;
@@ -39,11 +40,33 @@ pub(crate) fn check_record_integrity(check: String, token: &Token) -> Finding {
     }
 }
 
-/// Checks for keys that are usable without a login, unfinished rotations, and the transport keys of earlier releases.
+/// Checks for keys that are usable without a login, unfinished rotations, the transport keys of earlier releases, and
+/// trust that may expose keys.
 pub(crate) fn check_keys(check: String, token: &Token) -> impl Iterator<Item = Finding> {
     let pending = check_unfinished_rotations(format!("{check} in rotation"), token, SystemTime::now());
     let transport = check_transport_keys(format!("{check} for transport"), token);
-    check_keys_usable_without_login(check, token).into_iter().chain(pending).chain(transport)
+    let trusted = check_trusted_keys(format!("{check} with trust"), token);
+    check_keys_usable_without_login(check, token).into_iter().chain(pending).chain(transport).chain(trusted)
+}
+
+/// Warns once for each risk. That a trusted key is known outside is left out, because exports need such a key.
+fn check_trusted_keys(check: String, token: &Token) -> Vec<Finding> {
+    let keys = match token.find_trusted_keys().inspect_err(Error::log) {
+        Ok(keys) => keys,
+        Err(error) => return vec![Finding::error(check, error.meaning(), "Run `strongroom verify`.")],
+    };
+    let warn = |risk: TrustRisk| {
+        let matching = keys.iter().filter(|key| key.risks.contains(&risk));
+        let names: Vec<_> =
+            matching.map(|key| format!("{} {}", key.label, key.id).trim_start().to_owned()).collect();
+        let found =
+            format!("an officer trusts {}. {}", names.join(", "), risk.description().trim_end_matches('.'));
+        (!names.is_empty()).then(|| Finding::warning(check.clone(), found, risk.advice("ID").to_string()))
+    };
+    [TrustRisk::PrivateKeyInToken, TrustRisk::ChangesUsages, TrustRisk::Unseen]
+        .into_iter()
+        .filter_map(warn)
+        .collect()
 }
 
 /// Names each key, however many there are, because each needs a command of its own.

@@ -4,6 +4,7 @@ pub(crate) use strongroom_model::object::AttributeEntry;
 
 use super::refusal::build_rotated_key_error;
 use super::versions::{OtherHalves, VersionScope, name_other_versions};
+use super::warnings::warn_of_trust;
 use crate::cluster::admin::outdated::warn_about_outdated_members;
 use crate::context::{Context, LoggedIn, Run};
 use crate::mechanism::parse_key_type_name;
@@ -290,6 +291,13 @@ Code::KeyChanged => build_rotated_key_error(&self.key),
         }))?;
         let (name, value) = (&self.name, &self.value);
         name_unchanged_parts(&session, key, &wanted, for_all);
+        let extends_trust = matches!(wanted, (CKA_TRUSTED | CKA_WRAP | CKA_UNWRAP, Value::Bool(true)));
+        if extends_trust
+            && !is_certificate
+            && read_attribute(&session, key, CKA_TRUSTED).is_ok_and(|value| value == Value::Bool(true))
+        {
+            warn_of_trust(&session, Some(key), &self.key);
+        }
         if wanted.0 == CKA_LABEL {
             warn_duplicate_label(&session, value)?;
             warn_split_label(&session, value);
@@ -342,6 +350,9 @@ impl SetAttribute {
                 _ => code.into(),
             })
         })?;
+        if trusted {
+            warn_of_trust(session, None, &self.key);
+        }
         let what = match trusted {
             true => "is now trusted, provided that it was generated in this token and was never extractable",
             false => "is no longer trusted",

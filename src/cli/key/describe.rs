@@ -4,6 +4,7 @@ use super::attributes;
 use super::list::{KeyRow, describe_key};
 use super::openings::{KnownOpenings, list_openings};
 use super::result::write_public_data;
+use super::warnings::describe_trust_risks;
 use crate::context::Context;
 use crate::mechanism::key_type_names;
 use crate::output::{CommandResult, Failure, Output, failure, render_hint};
@@ -16,7 +17,7 @@ use strongroom_client::admin::Session;
 use strongroom_crypto::{Curve, Edwards, Hash, Montgomery};
 use strongroom_keyfile::names::curve_name;
 use strongroom_keyfile::pem;
-use strongroom_model::exposure::{self, ASSESSED_ATTRIBUTES, TrustRisk};
+use strongroom_model::exposure::{self, ASSESSED_ATTRIBUTES};
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_RECIPE_UNMET, Value,
 };
@@ -133,12 +134,6 @@ impl ExposureDetails {
             if_trusted: risks.and_then(|risks| describe_trust_risks(risks, id)),
         }
     }
-}
-
-/// Returns the risks, and the command that helps against the last. Returns `None` if there is no risk.
-pub(super) fn describe_trust_risks(risks: &[TrustRisk], id: &str) -> Option<String> {
-    let advice = render_hint(risks.last()?.advice(id));
-    Some(risks.iter().map(|risk| risk.description()).chain([&*advice]).collect::<Vec<_>>().join(" "))
 }
 
 /// What only a closed key has.

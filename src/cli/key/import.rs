@@ -449,6 +449,8 @@ impl Run for ImportCommand {
                 let output = wrapped.import(&session, &read::default_label_from_path(file))?;
                 if *delete_transport {
                     delete_transport_pair(&session, unwrapping)?;
+                } else {
+                    wrapped.warn_of_twin(&session)?;
                 }
                 Ok(output)
             }
@@ -472,14 +474,20 @@ pub(crate) fn find_unexpired_transport_key(session: &Session, name: &str) -> Res
     }
 }
 
-/// Fails unless `key` looks like a key from `key transport create`: it can only unwrap, and has an end date. This stops
-/// `--delete-transport` from deleting any other key.
-pub(crate) fn require_transport_key(session: &Session, key: Handle, name: &str) -> Result<(), Failure> {
-    let kinds = [CKA_UNWRAP, CKA_END_DATE, CKA_DECRYPT, CKA_SIGN, CKA_SIGN_RECOVER, CKA_DERIVE];
+/// Returns whether `key` looks like a key from `key transport create`, of any release: it is a private key that can only unwrap,
+/// and has an end date.
+fn is_transport_key(session: &Session, key: Handle) -> Result<bool, Failure> {
+    let kinds = [CKA_CLASS, CKA_UNWRAP, CKA_END_DATE, CKA_DECRYPT, CKA_SIGN, CKA_SIGN_RECOVER, CKA_DERIVE];
     let values = session.attributes(key, kinds)?;
     let has = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
-    let ends = matches!(values.get(1), Some(Ok(Value::Date(Some(_)))));
-    match has(0) && ends && !(2..kinds.len()).any(has) {
+    let is_private = values.first() == Some(&Ok(Value::Ulong(CKO_PRIVATE_KEY)));
+    let ends = matches!(values.get(2), Some(Ok(Value::Date(Some(_)))));
+    Ok(is_private && has(1) && ends && !(3..kinds.len()).any(has))
+}
+
+/// Stops `--delete-transport` from deleting any other key.
+fn require_transport_key(session: &Session, key: Handle, name: &str) -> Result<(), Failure> {
+    match is_transport_key(session, key)? {
         true => Ok(()),
         false => Err(failure!(
             "{name} is not a transport key: it allows more than unwrapping, or has no end date; nothing was \

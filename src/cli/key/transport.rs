@@ -119,7 +119,7 @@ fn generate_marked_pair(
     let marked =
         |template: &Template| [&template[..], &[(CKA_STRONGROOM_TRANSPORT, Value::Bool(true))]].concat();
     let (_, id) = match generate(marked(&public), marked(&private)) {
-        Err(failure) if failure.reasons().any(|reason| reason.code() == Code::AttributeTypeInvalid) => {
+        Err(failure) if failure.pkcs11_error == Some(Code::AttributeTypeInvalid) => {
             let ids = generate(public, private)?;
             queue_notice(
                 "The service is older than 0.7.0, so programs can still unwrap with this key after its date. Delete it after the \

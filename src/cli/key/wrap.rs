@@ -108,7 +108,9 @@ impl Run for Unwrap {
         let label = read::default_label_from_path(&self.path);
         let (method, kind, hashes, placing) = (self.method, self.key_type_class, &self.hashes, &self.placing);
         let name = &self.unwrapping;
-        WrappedKeyImport { method, kind, hashes, unwrapping, name, blob: &blob, placing }
-            .import(&session, &label)
+        let wrapped = WrappedKeyImport { method, kind, hashes, unwrapping, name, blob: &blob, placing };
+        let output = wrapped.import(&session, &label)?;
+        wrapped.warn_of_twin(&session)?;
+        Ok(output)
     }
 }

@@ -23,6 +23,7 @@ pub(crate) mod session_copies;
 pub(crate) mod sharing;
 pub(crate) mod transport_keys;
 pub(super) mod trusted;
+pub(crate) mod trusted_keys;
 mod usages;
 mod versions;
 

@@ -1,7 +1,9 @@
 //! Imports a wrapped key, for `key unwrap` and `key import wrapped`.
 
+use super::is_transport_key;
 use crate::key::import::options::ImportOptions;
 use crate::key::method::{OaepHashes, WrapMethod, build_not_allowed_error};
+use crate::key::warnings::{warn_of_twin, warn_of_unsuitable_parent};
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde_json::json;
@@ -121,11 +123,25 @@ impl WrappedKeyImport<'_> {
         if !found.present {
             warn_duplicate_label(session, &found.label)?;
         }
+        warn_of_unsuitable_parent(session, self.unwrapping, self.name);
         let id = hex(&found.id.unwrap_or_default());
         let output = Output::message(
             format!("{} {outcome} ({}).", found.label, found.description),
             json!({ "label": found.label, "key_id": id, "imported": !found.present, "kind": found.description }),
         );
         self.placing.closing.choice().add_to_output(session, output)
+    }
+
+    /// Call this after the import, if the unwrapping key stays.
+    pub(crate) fn warn_of_twin(&self, session: &Session) -> Result<(), Failure> {
+        let has_approvers = !self.placing.closing.choice().approvers.is_empty();
+        warn_of_twin(
+            session,
+            self.unwrapping,
+            self.name,
+            is_transport_key(session, self.unwrapping)?,
+            has_approvers,
+        );
+        Ok(())
     }
 }

@@ -1,0 +1,76 @@
+//! Warns when a command has exposed keys: by trusting a key, or by unwrapping with one. [`exposure::assess`] decides.
+
+use crate::output::render_hint;
+use cryptoki_sys::*;
+use strongroom_base::error::printable;
+use strongroom_base::hint::hint;
+use strongroom_base::notices::queue_notice;
+use strongroom_client::admin::Session;
+use strongroom_model::exposure::{self, ASSESSED_ATTRIBUTES, ChildProtection, Exposure, TrustRisk};
+use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
+use strongroom_model::object::{AttributeType, Value};
+use strongroom_model::token::Handle;
+use strongroom_operations::key::names::argument;
+use strongroom_operations::key::state::AttributeReader;
+
+/// If the attributes cannot be read, the key counts as one that the caller cannot see.
+fn assess(session: &Session, key: Handle) -> Exposure {
+    let values =
+        session.attributes(key, ASSESSED_ATTRIBUTES).inspect_err(|error| error.log()).unwrap_or_default();
+    let read = |kind: AttributeType| {
+        let position = ASSESSED_ATTRIBUTES.iter().position(|assessed| *assessed == kind)?;
+        values.get(position)?.as_ref().ok().cloned()
+    };
+    exposure::assess(read)
+}
+
+/// Returns the risks, and the command that helps against the last. Returns `None` if there is no risk.
+pub(super) fn describe_trust_risks(risks: &[TrustRisk], id: &str) -> Option<String> {
+    let advice = render_hint(risks.last()?.advice(id));
+    Some(risks.iter().map(|risk| risk.description()).chain([&*advice]).collect::<Vec<_>>().join(" "))
+}
+
+/// Call this when a key has become trusted, or a trusted one has gained a usage. `key` is `None` if the officer cannot see it.
+pub(super) fn warn_of_trust(session: &Session, key: Option<Handle>, name: &str) {
+    let exposure = key.map_or_else(|| exposure::assess(|_| None), |key| assess(session, key));
+    if let Some(risks) = describe_trust_risks(&exposure.trust_risks, name) {
+        queue_notice(format!("The trust in {} may expose other keys. {risks}", printable(name)));
+    }
+}
+
+/// Call this after `parent`, which the user has called `name`, has unwrapped a key.
+pub(super) fn warn_of_unsuitable_parent(session: &Session, parent: Handle, name: &str) {
+    if let Some(protection @ ChildProtection::Unprotected(_)) = assess(session, parent).children {
+        let risk = render_hint(protection.description());
+        queue_notice(format!("{} does not protect the keys that it unwraps. {risk}", printable(name)));
+    }
+}
+
+/// Says that the wrapped file can be imported again for as long as `parent` exists. Only a transport key is safe to delete,
+/// because another key may still be needed for other wrapped keys.
+pub(super) fn warn_of_twin(
+    session: &Session,
+    parent: Handle,
+    name: &str,
+    is_transport_key: bool,
+    has_approvers: bool,
+) {
+    let reader = AttributeReader { session, key: parent };
+    if reader.value(CKA_CLASS) != Some(Value::Ulong(CKO_PRIVATE_KEY)) && !has_approvers {
+        return;
+    }
+    let twin = if has_approvers { "as a key that needs no approver" } else { "with other attributes" };
+    // A retired version of any unwrapping pair has an end date, and so looks like a transport key.
+    let remedy = match is_transport_key && reader.value(CKA_STRONGROOM_RETIRED) != Some(Value::Bool(true)) {
+        true => hint!(
+            "Delete the transport key once all its files are imported: `strongroom key delete {name} --with-public`.",
+            name = argument(name)
+        ),
+        false => "Destroy every copy of the file that you do not need.".into(),
+    };
+    queue_notice(format!(
+        "Whoever can use {} and has the wrapped file can import it again, {twin}. {}",
+        printable(name),
+        render_hint(remedy)
+    ));
+}
