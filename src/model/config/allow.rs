@@ -139,6 +139,10 @@ impl AllowSwitch {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AllowedSwitches(u32);
 
+/// From this bit on, one bit for each switch says that the configuration sets it to false, although another includes it.
+const FIRST_REFUSAL_BIT: u32 = 15;
+const _: () = assert!(AllowSwitch::ALL.len() <= FIRST_REFUSAL_BIT as usize);
+
 /// The bit that stores `approved_only`. It is higher than the bits that store the switches.
 const APPROVED_ONLY_BIT: u32 = 1 << 31;
 
@@ -164,19 +168,34 @@ impl AllowedSwitches {
         AllowedSwitches(self.0 | 1 << switch as u32)
     }
 
-    /// Whether a switch is on, or is included in one that is.
+    /// Whether a switch is on, or is included in one that is. An explicit `false` wins over an inclusion.
     pub const fn has(self, switch: AllowSwitch) -> bool {
         match switch {
-            // `keys_as_data` reveals non-extractable keys, so only a switch that does so by itself includes it.
-            AllowSwitch::KeysAsData => self.is_set(switch) || self.is_set(AllowSwitch::JoinedKeys),
-            // Configurations that are older than this switch have the wider ones.
-            AllowSwitch::ShortDerivedKeys => {
-                self.is_set(switch)
-                    || self.is_set(AllowSwitch::JoinedKeys)
-                    || self.is_set(AllowSwitch::Loosening)
+            AllowSwitch::KeysAsData | AllowSwitch::ShortDerivedKeys => {
+                self.is_set(switch) || self.includes(switch) && !self.is_refused(switch)
             }
             _ => self.is_set(switch),
         }
+    }
+
+    /// Configurations that are older than these two switches have the wider ones.
+    const fn includes(self, switch: AllowSwitch) -> bool {
+        match switch {
+            // `keys_as_data` reveals non-extractable keys, so only a switch that does so by itself includes it.
+            AllowSwitch::KeysAsData => self.is_set(AllowSwitch::JoinedKeys),
+            AllowSwitch::ShortDerivedKeys => {
+                self.is_set(AllowSwitch::JoinedKeys) || self.is_set(AllowSwitch::Loosening)
+            }
+            _ => false,
+        }
+    }
+
+    const fn with_refusal(self, switch: AllowSwitch) -> AllowedSwitches {
+        AllowedSwitches(self.0 | 1 << (FIRST_REFUSAL_BIT + switch as u32))
+    }
+
+    const fn is_refused(self, switch: AllowSwitch) -> bool {
+        self.0 >> (FIRST_REFUSAL_BIT + switch as u32) & 1 == 1
     }
 
     const fn is_set(self, switch: AllowSwitch) -> bool {
@@ -193,10 +212,13 @@ impl AllowedSwitches {
         self.switches().map(AllowSwitch::name).collect::<Vec<_>>().join(" ")
     }
 
-    /// Returns the names of the enabled switches for the audit log, preceded by `approved_only` if that is set.
+    /// Returns the names of the enabled switches for the audit log, preceded by `approved_only` if that is set, and followed by
+    /// `NAME=false` for each that would otherwise be included.
     pub fn names_for_audit_log(self) -> String {
         let approved = self.is_approved_only().then_some("approved_only");
-        approved.into_iter().chain(self.switches().map(AllowSwitch::name)).collect::<Vec<_>>().join(" ")
+        let names = approved.into_iter().chain(self.switches().map(AllowSwitch::name)).map(str::to_owned);
+        let refused = AllowSwitch::ALL.iter().filter(|switch| self.is_refused(**switch));
+        names.chain(refused.map(|switch| format!("{}=false", switch.name()))).collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -207,13 +229,45 @@ pub(super) struct RawAllowTable(BTreeMap<String, bool>);
 
 impl RawAllowTable {
     pub(crate) fn validate(self) -> ConfigResult<AllowedSwitches> {
-        self.0.into_iter().try_fold(AllowedSwitches::default(), |allowed, (name, on)| {
+        let (mut allowed, mut refused) = (AllowedSwitches::default(), Vec::new());
+        for (name, is_on) in self.0 {
             let switch = AllowSwitch::ALL.iter().find(|switch| switch.name() == name).ok_or_else(|| {
                 let known: Vec<_> = AllowSwitch::ALL.iter().map(|switch| switch.name()).collect();
                 let known = known.join(", ");
                 format!("allow: unknown switch {name:?}; the valid switches are {known}")
             })?;
-            Ok(if on { allowed.with_switch(*switch) } else { allowed })
-        })
+            if is_on {
+                allowed = allowed.with_switch(*switch);
+            } else {
+                refused.push(*switch);
+            }
+        }
+        refused.retain(|switch| allowed.includes(*switch));
+        Ok(refused.into_iter().fold(allowed, AllowedSwitches::with_refusal))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(table: &str) -> AllowedSwitches {
+        toml::from_str::<RawAllowTable>(table).unwrap().validate().unwrap()
+    }
+
+    #[test]
+    fn an_explicit_false_wins_over_an_inclusion() {
+        for (wider, included) in [
+            (AllowSwitch::JoinedKeys, AllowSwitch::KeysAsData),
+            (AllowSwitch::JoinedKeys, AllowSwitch::ShortDerivedKeys),
+            (AllowSwitch::Loosening, AllowSwitch::ShortDerivedKeys),
+        ] {
+            let (wider_name, name) = (wider.name(), included.name());
+            assert!(parse(&format!("{wider_name} = true")).has(included));
+            let allowed = parse(&format!("{wider_name} = true\n{name} = false"));
+            assert!(allowed.has(wider) && !allowed.has(included));
+            assert_eq!(allowed.names_for_audit_log(), format!("{wider_name} {name}=false"));
+            assert_eq!(parse(&format!("{name} = false")), AllowedSwitches::default());
+        }
     }
 }
