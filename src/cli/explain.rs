@@ -3,6 +3,8 @@
 use crate::context::{Context, Run};
 use crate::output::{CommandResult, Output, failure};
 use serde::Serialize;
+use serde_json::json;
+use std::collections::BTreeMap;
 use strongroom_base::error::Code;
 use strongroom_model::key_rule::Rule;
 
@@ -80,14 +82,19 @@ struct RuleRow {
     rule: &'static str,
     /// The `[slot.allow]` setting that relaxes the rule.
     loosened_by: &'static str,
+    /// What that setting exposes.
+    price: &'static str,
 }
 
 /// Describes a PKCS#11 error code, and lists the key protection rules that can cause it.
 fn explain_code(error: Code) -> Output {
     let rules = RULES_BY_ERROR.iter().find(|(code, _)| *code == error).map_or(&[][..], |(_, rules)| rules);
-    let broken =
-        rules.iter().map(|rule| RuleRow { rule: rule.description(), loosened_by: rule.switch().name() });
-    let broken: Vec<RuleRow> = broken.collect();
+    let describe = |rule: &Rule| RuleRow {
+        rule: rule.description(),
+        loosened_by: rule.switch().name(),
+        price: rule.switch().attack(),
+    };
+    let broken: Vec<RuleRow> = rules.iter().map(describe).collect();
     let row = Output::record(ErrorCodeRow::from(error));
     if broken.is_empty() {
         return row;
@@ -95,7 +102,13 @@ fn explain_code(error: Code) -> Output {
     let mut shown = row.render_text();
     shown.extend(b"\nOften one of these rules is the cause; STRONGROOM_TRACE=stderr says which one:\n");
     let data = ExplanationWithRules { row: error.into(), rules: broken };
-    shown.extend(Output::rows("rules", data.rules.iter().collect()).render_text());
+    let table = data.rules.iter().map(|row| json!({ "rule": row.rule, "loosened_by": row.loosened_by }));
+    shown.extend(Output::rows("rules", table.collect()).render_text());
+    let prices: BTreeMap<_, _> = data.rules.iter().map(|row| (row.loosened_by, row.price)).collect();
+    shown.push(b'\n');
+    for (switch, price) in prices {
+        shown.extend(format!("With {switch}, {price}.\n").bytes());
+    }
     Output::bytes(shown, data)
 }
 

@@ -62,7 +62,8 @@ pub(crate) fn note_changes(files: &[&ObjectFile], allowed: AllowedSwitches) {
     for file in files {
         let Ok(object) = &file.object else { continue };
         let switches = object.needed_switches().filter(|(switch, _)| !allowed.has(*switch));
-        let switches = switches.map(|(switch, usage)| format!("can {usage} only with {}", switch.setting()));
+        let switches =
+            switches.map(|(switch, usage)| format!("can {usage} only with {}", switch.setting_with_price()));
         for remark in object.remarks.iter().map(ToString::to_string).chain(switches) {
             by_remark.entry(remark).or_default().push(&file.description);
         }

@@ -361,8 +361,9 @@ fn map_object_creation_error(error: Error) -> ImportError {
     }
     let option = AllowSwitch::WeakRsaKeys.name();
     let next = hint!(
-        "generate a new key; or set `{option} = true` in the token's [slot.allow], and import it again.",
-        option
+        "generate a new key; or set `{option} = true` in the token's [slot.allow], and import it again, but then {price}.",
+        option,
+        price = AllowSwitch::WeakRsaKeys.attack()
     );
     Failure::new("The RSA key is weak; nothing was imported.").caused_by(error).hint(next).into()
 }

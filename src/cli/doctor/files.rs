@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::SystemTime;
 use strongroom_admin::wording::{advise_on_damaged_token, advise_on_incomplete_token};
 use strongroom_base::error::{Code, Error};
-use strongroom_model::config::{PassphraseSource, SealConfig, SlotConfig};
+use strongroom_model::config::{AllowSwitch, PassphraseSource, SealConfig, SlotConfig};
 use strongroom_model::token::Role;
 use strongroom_store::{explain_kubernetes_mode, forbidden_mode_bits, free_disk_space};
 use strongroom_token::policy::defaults::skipped_defaults;
@@ -92,7 +92,8 @@ pub(crate) fn check_slots(
 
 /// Warns about key protection rules that the slot's configuration disables.
 fn check_disabled_rules(check: String, slot: &SlotConfig) -> Option<Finding> {
-    let switches = slot.allow.switches().map(|switch| format!("{} ({})", switch.name(), switch.attack()));
+    let switches = AllowSwitch::ALL.iter().filter(|switch| slot.allow.has(**switch));
+    let switches = switches.map(|switch| format!("{} ({})", switch.name(), switch.attack()));
     let found = switches.collect::<Vec<_>>().join("; ");
     let next = "Remove the [slot.allow] settings that no program needs.";
     (!found.is_empty()).then(|| Finding::warning(check, format!("loosened: {found}"), next))
@@ -121,10 +122,14 @@ fn report_template_defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) ->
         token.product_name()
     );
     let left_out = skipped_defaults(token, slot.allow).map(|row| {
-        let (attributes, switch) = (row.format_attribute_names(token), row.switch.name());
+        let (attributes, switch, price) =
+            (row.format_attribute_names(token), row.switch.name(), row.switch.attack());
         Finding::ok(
             name("left out"),
-            format!("{attributes} of {}: {} (without {switch})", row.applies_to, row.reason),
+            format!(
+                "{attributes} of {}: {} ({switch} would apply it, but then {price})",
+                row.applies_to, row.reason
+            ),
         )
     });
     std::iter::once(Finding::ok(name("defaults"), found)).chain(left_out).collect()

@@ -38,14 +38,14 @@ switches! {
     WrapAndDecrypt = "wrap_and_decrypt":
         "a key that can encrypt, decrypt, sign or verify may also wrap sensitive keys and unwrap keys, and usages \
          may be added to a key later",
-        "a wrapped key can be decrypted with the key that wrapped it";
+        "every extractable or unwrapped key can be read, by decrypting it with its wrapping key";
     WrapStronger = "wrap_stronger":
         "a key may be wrapped under a weaker one (SP 800-57)",
         "an attacker only has to break the weaker wrapping key";
     UnauthenticatedWrap = "unauthenticated_wrap":
         "keys may be wrapped and unwrapped with CBC, CBC with padding and RSA PKCS#1 v1.5, and with \
          authentication tags shorter than 96 bits",
-        "padding oracle attacks, and forged keys unwrapped from random or spliced bytes";
+        "padding oracles reveal wrapped keys, and keys can be forged from random or spliced bytes";
     CallerNonceWrap = "caller_nonce_wrap":
         "keys may be wrapped with AES-GCM and AES-CCM using a nonce that the caller chooses, or one of fewer \
          than 12 bytes",
@@ -53,21 +53,22 @@ switches! {
     ForeignWrappingKeys = "foreign_wrapping_keys":
         "sensitive keys may be wrapped with public, imported or extractable keys that no officer has marked as \
          trusted",
-        "an attacker can wrap a sensitive key with a key that the attacker controls";
+        "an attacker's own wrapping key reveals every key that is extractable, or can be unwrapped again as such";
     WrapWrappingKeys = "wrap_wrapping_keys":
         "keys that can wrap, unwrap or derive may be wrapped with keys that no officer has marked as trusted",
         "a wrapping key can be exported, and then unwrapped as a key that can decrypt or sign";
     Loosening = "loosening":
         "an unwrapped or derived key may be less protected than its parent key, or be computable through the \
          parent key's other usages",
-        "a sensitive key can be wrapped, and then unwrapped as a readable key";
+        "every extractable key can be read, and so can a derived or unwrapped one, even if it is non-extractable, unless its \
+         parent has a template against that";
     WeakRsaKeys = "weak_rsa_keys":
         "RSA keys with a small exponent, the ROCA fingerprint or primes that are close together are accepted",
         "an attacker can factor or invert such a key without access to the token";
     JoinedKeys = "joined_keys":
         "keys may be derived by concatenation, XOR and extraction (CKM_CONCATENATE_…, CKM_XOR_BASE_AND_DATA, \
          CKM_EXTRACT_KEY_FROM_KEY), and truncated by IKEv1 derivation without a seed",
-        "a sensitive key can be recovered a few bits at a time";
+        "a secret key that can derive is read a few bits at a time, even if it is non-extractable";
     TlsVectors = "tls_vectors":
         "TLS 1.2 key derivation may also return the IVs of the key block",
         "a caller who requests shorter keys receives the real key bytes as IVs";
@@ -80,15 +81,15 @@ switches! {
          first copy unwrapped or derived";
     KeysAsData = "keys_as_data":
         "a sensitive or non-extractable key may be data in SP 800-108, and may be used with the IKE mechanisms",
-        "a key that can derive is read byte by byte, through a MAC whose key the attacker knows";
+        "a secret key that can derive is read through a MAC whose key the attacker knows, even if it is non-extractable";
     ShortDerivedKeys = "short_derived_keys":
         "a hidden derived key may have fewer than 16 bytes, or take fewer than 16 from a block of ENCRYPT_DATA, \
          CMAC or SP 800-108's counter mode",
-        "check values reveal a shared secret, or the neighbours of a known derived key, byte by byte";
+        "check values reveal a shared secret, or the neighbours of a known derived key, even if they are non-extractable";
 }
 
 impl AllowSwitch {
-    /// Says what to do about a refusal: first the way that needs no switch, and then the switch.
+    /// Says what to do about a refusal: first the way that needs no switch, and then the switch with its price.
     pub fn advice(self) -> String {
         let safe_way = match self {
             AllowSwitch::WrapAndDecrypt => {
@@ -112,12 +113,12 @@ impl AllowSwitch {
             AllowSwitch::TlsVectors => "derive the keys without IVs",
             AllowSwitch::TripleDes => "use AES",
         };
-        format!("{safe_way}; if that is impossible, set {}", self.setting())
+        format!("{safe_way}; if that is impossible, set {}", self.setting_with_price())
     }
 
-    /// Returns the line that turns the switch on, and where it goes.
-    pub fn setting(self) -> String {
-        super::describe_setting(Some("allow"), self.name())
+    /// Returns the line that turns the switch on, where it goes, and what it exposes. No advice names a switch without that.
+    pub fn setting_with_price(self) -> String {
+        format!("{}, but then {}", super::describe_setting(Some("allow"), self.name()), self.attack())
     }
 
     /// Whether the switch allows something that FIPS 140-3 does not approve. Such a switch contradicts
@@ -253,6 +254,13 @@ mod tests {
 
     fn parse(table: &str) -> AllowedSwitches {
         toml::from_str::<RawAllowTable>(table).unwrap().validate().unwrap()
+    }
+
+    #[test]
+    fn advice_names_the_price_of_its_switch() {
+        for switch in AllowSwitch::ALL {
+            assert!(switch.advice().contains(switch.name()) && switch.advice().ends_with(switch.attack()));
+        }
     }
 
     #[test]

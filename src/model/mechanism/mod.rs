@@ -367,10 +367,9 @@ impl Mechanism {
         match off(self.needs).or_else(|| off(of_flag)) {
             None => Ok(()),
             Some(switch) => Err(Error::MechanismInvalid.because(format_args!(
-                "{} is disabled: {}. The risk of enabling it: {}",
+                "{} is disabled: {}",
                 self.name,
                 switch.advice(),
-                switch.attack(),
             ))),
         }
     }

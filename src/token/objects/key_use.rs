@@ -184,7 +184,7 @@ fn add_error_reason(error: Error, key: &Key, key_use: &KeyUse<'_>) -> Error {
         }
         Code::KeyFunctionNotPermitted if is_drop_in() => error.because(format_args!(
             "attribute {} of key {id} is false; unlike in SoftHSM2, a key does not get the usages for data, for unwrapping \
-             and for derivation together by default, unless the switches wrap_and_decrypt and loosening are on",
+             and for derivation together by default, so create a key for each purpose, and request its usages",
             attribute_label(key_use.usage)
         )),
         Code::KeyFunctionNotPermitted => {
