@@ -8,7 +8,7 @@ use super::generate::{
 use super::list::describe_key;
 use super::purpose::{DEFAULT_TYPES, PurposeOptions, RequestedParent};
 use crate::context::{Context, LoggedIn, Run};
-use crate::output::{CommandResult, Failure, Output, failure};
+use crate::output::{CommandResult, Failure, Output, failure, usage};
 use crate::prompt;
 use clap::ValueEnum;
 use cryptoki_sys::*;
@@ -17,6 +17,7 @@ use strongroom_base::format;
 use strongroom_client::admin::Session;
 use strongroom_crypto::slh_dsa;
 use strongroom_keyfile::names::slh_dsa_name;
+use strongroom_model::flows::MIN_HIDDEN_LENGTH;
 use strongroom_model::object::{Value, text};
 use strongroom_model::token::Role;
 use strongroom_operations::key::find::{build_ambiguous_name_error, find_by_name};
@@ -231,6 +232,13 @@ impl KeyCreate {
 impl Run for KeyCreate {
     fn run(&self, context: &mut Context) -> CommandResult {
         let parent = self.purpose.resolve(self.kind.kind.key_type())?;
+        if parent.is_some()
+            && matches!(self.kind.kind, KeyAlgorithm::GenericSecret(length) if length < MIN_HIDDEN_LENGTH as u64)
+        {
+            return Err(usage!(
+                "No key was created: one of fewer than {MIN_HIDDEN_LENGTH} bytes can be guessed."
+            ));
+        }
         if !self.skip_existing {
             self.confirm_duplicate_label(context)?;
         } else if let Some(output) = self.check_existing(context, parent.as_ref())? {

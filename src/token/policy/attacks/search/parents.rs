@@ -7,7 +7,7 @@ use super::keys::{AttributeSetTable, Derivation};
 use super::kinds::{KeyKind, SearchGranularity};
 use super::trace::render_shortest_attack;
 use cryptoki_sys::*;
-use strongroom_model::config::AllowedSwitches;
+use strongroom_model::config::{AllowSwitch, AllowedSwitches};
 use strongroom_model::exposure::{ChildProtection, Exposure, assess_key};
 use strongroom_model::object::template::Origin;
 use strongroom_model::object::{Template, Value};
@@ -237,5 +237,24 @@ fn each_constraint_of_a_parent_prevents_an_attack() {
             FinishedSearch::run(&[], |search| trusted = search.add_trusted_key(without(&wrapping, omitted)));
         assert!(!finished.search.compromised_values().is_empty(), "{omitted:#x}");
         assert!(finished.assess_handles(trusted).all(|(exposure, _)| !exposure.trust_risks.is_empty()));
+    }
+}
+
+/// `docs/security/key-rules.md` says so. The attack under `keys_as_data` needs a cipher's mathematics, which the search lacks.
+#[test]
+#[ignore = "a search for each switch: ci/test slow-unit"]
+fn only_joined_keys_reveals_a_key_that_is_said_not_to_leave() {
+    let two = |one, other| AllowedSwitches::default().with_switch(one).with_switch(other);
+    let alone = AllowSwitch::ALL.iter().map(|switch| two(*switch, *switch));
+    let oracle_tde = two(AllowSwitch::WrapAndDecrypt, AllowSwitch::Loosening)
+        .with_switch(AllowSwitch::UnauthenticatedWrap);
+    for allowed in alone.chain([oracle_tde]) {
+        let shapes = AttributeSetTable::new(allowed, SearchGranularity::Coarse);
+        let mut search = AttackSearch::with_keys(shapes, 0, |_| {});
+        while search.run_round() {}
+        let is_revealed = search.secrets.iter().filter(|secret| secret.disclosure.is_some()).any(|secret| {
+            secret.handles.iter().any(|shape| assess_key(&search.shapes.all[shape].key).exits.is_empty())
+        });
+        assert_eq!(is_revealed, allowed.has(AllowSwitch::JoinedKeys), "{}", allowed.names());
     }
 }
