@@ -4,6 +4,7 @@
 mod bad_days;
 mod counterparts;
 mod exact_input;
+mod exposure;
 mod issuers;
 mod names;
 mod replaced_files;

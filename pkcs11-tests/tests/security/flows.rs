@@ -4,6 +4,7 @@
 //! sort, that of roles, needs to see inside the library, and is a unit test of the `session` crate.
 
 mod confusion;
+mod parents;
 mod pieces;
 mod recipes;
 mod transport_keys;

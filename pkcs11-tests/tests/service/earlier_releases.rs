@@ -360,3 +360,41 @@ fn closed_keys_and_revocations_of_0_4_0_outlive_the_upgrade() {
         assert_contains(&Current.command(&config, &add).expect_failure(), "can never be registered again");
     }
 }
+
+#[test]
+#[ignore = "needs TEST_EARLIER_RELEASES"]
+fn a_service_of_0_6_0_makes_no_parent_and_no_mark_but_keeps_both() {
+    let mut host = Host::start(Release0_6);
+    let client = host.service.as_ref().expect("a service").client.clone();
+    let command = |line: &str| Current.command(&client, line);
+    for purpose in ["wrap", "unwrap", "derive", "agree"] {
+        assert_contains(&command(&format!("key create new --for {purpose}")).expect_failure(), "0.7.0");
+    }
+    assert!(!command("key list").expect_success().contains("new"));
+    let created = command("key transport create --label unmarked").output().expect("the command");
+    assert!(created.status.success());
+    assert_contains(&cli::combined_output(&created), "after its date");
+    assert_contains(&command("key info unmarked").expect_success(), "It cannot");
+
+    host.restart(Current);
+    command("key transport create --label marked").expect_success();
+    command("key create root --for derive --children derive,sign").expect_success();
+    host.restart(Release0_6);
+    for line in
+        ["key info marked", "key set-attribute marked --name id --value 0x01", "key rotate root --retire-now"]
+    {
+        Release0_6.command(&client, line).expect_success();
+    }
+    assert_eq!(json_data(&mut command("key info root --json"))["meets_recipe"], true);
+    host.restart(Current);
+    command("key set-validity marked --until 2999-01-01").expect_failure();
+    command("key set-validity unmarked --until 2999-01-01").expect_success();
+    let report =
+        cli::combined_output(&Current.command(&host.config, "doctor --quick").output().expect("doctor"));
+    assert!(
+        report.contains("transport keys of 0.6.0")
+            && report.contains("unmarked (")
+            && !report.contains(" marked ("),
+        "{report}"
+    );
+}

@@ -2,12 +2,24 @@
 
 use super::{Program, secret_key};
 use cryptoki_sys::*;
-use pkcs11_tests::cli::{RunCommand, run_for_json, strongroom};
+use pkcs11_tests::cli::{RunCommand, run_expecting_failure, run_for_json, strongroom, words};
 use pkcs11_tests::derivation::leak_copy;
-use pkcs11_tests::keys::{Attribute, bytes, no, number, template, yes};
+use pkcs11_tests::keys::{Attribute, bytes, no, number, set, template, yes};
 use pkcs11_tests::params::with;
-use pkcs11_tests::{Result, call, fixture};
+use pkcs11_tests::{Result, call, check, fixture};
 use std::process::Command;
+
+const CKA_STRONGROOM_TRANSPORT: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0018;
+
+fn oaep_with_sha256() -> CK_RSA_PKCS_OAEP_PARAMS {
+    CK_RSA_PKCS_OAEP_PARAMS {
+        hashAlg: CKM_SHA256,
+        mgf: CKG_MGF1_SHA256,
+        source: CKZ_DATA_SPECIFIED,
+        pSourceData: leak_copy::<u8>(&[]).cast(),
+        ulSourceDataLen: 0,
+    }
+}
 
 impl Program {
     pub(super) fn find_private_key(&self, label: &str) -> CK_OBJECT_HANDLE {
@@ -28,13 +40,7 @@ impl Program {
     }
 
     fn unwrap_first_half(&self, key: CK_OBJECT_HANDLE, wrapped: &[u8]) -> Result<CK_OBJECT_HANDLE> {
-        let oaep = CK_RSA_PKCS_OAEP_PARAMS {
-            hashAlg: CKM_SHA256,
-            mgf: CKG_MGF1_SHA256,
-            source: CKZ_DATA_SPECIFIED,
-            pSourceData: leak_copy::<u8>(&[]).cast(),
-            ulSourceDataLen: 0,
-        };
+        let oaep = oaep_with_sha256();
         let decrypts = [&secret_key(CKK_AES)[..], &[yes(CKA_DECRYPT)]].concat();
         self.module.unwrap(self.session, with(CKM_RSA_PKCS_OAEP, oaep), key, &wrapped[..384], &decrypts)
     }
@@ -67,6 +73,68 @@ fn a_new_transport_key_refuses_oaep() {
         program.unwrap_first_half(program.find_private_key("new"), &wrapped),
         Err(CKR_MECHANISM_INVALID)
     );
+}
+
+#[test]
+fn a_new_transport_key_logs_its_uses_and_ends_at_its_date_for_every_caller() {
+    let program = Program::new();
+    let (module, session) = (program.module, program.session);
+    let run = |line| run_for_json(&fixture().config, &words(line));
+    let id = run("key transport create --label ending")["id"].as_str().expect("an ID").to_owned();
+    let (wrapped, key) = (import_through("ending"), program.find_private_key("ending"));
+    let unwrap = |key| {
+        let by = with(
+            CKM_RSA_AES_KEY_WRAP,
+            CK_RSA_AES_KEY_WRAP_PARAMS { ulAESKeyBits: 256, pOAEPParams: leak_copy(&[oaep_with_sha256()]) },
+        );
+        let twin = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, CKK_EC), yes(CKA_EXTRACTABLE)];
+        module.unwrap(session, by, key, &wrapped, &twin).map(drop)
+    };
+    let count_uses = || {
+        let log =
+            strongroom(&fixture().config, &words("audit list --event use --user so --json")).expect_success();
+        log.lines().filter(|entry| entry.contains(&id)).count()
+    };
+    let before = count_uses();
+    assert_eq!(unwrap(key), Ok(()));
+    assert_eq!(count_uses(), before + 1);
+
+    let copy = |changes: &[Attribute]| {
+        let (mut changes, mut copy) = (template(changes), 0);
+        check(call!(
+            module,
+            C_CopyObject,
+            session,
+            key,
+            changes.as_mut_ptr(),
+            changes.len() as CK_ULONG,
+            &mut copy
+        ))
+        .map(|()| copy)
+    };
+    let session_copy = copy(&[no(CKA_TOKEN)]).expect("a copy");
+    run("key set-validity ending --from 2020-01-01 --until 2020-01-02");
+    for key in [key, session_copy] {
+        assert_eq!(unwrap(key), Err(CKR_KEY_FUNCTION_NOT_PERMITTED));
+        for later in [&b"29990101"[..], b""] {
+            assert_eq!(set(module, session, key, CKA_END_DATE, later), CKR_ATTRIBUTE_READ_ONLY);
+        }
+    }
+    assert_eq!(set(module, session, key, CKA_STRONGROOM_TRANSPORT, &[CK_FALSE]), CKR_ATTRIBUTE_READ_ONLY);
+    for change in [bytes(CKA_END_DATE, b"29990101"), no(CKA_STRONGROOM_TRANSPORT)] {
+        assert_eq!(copy(&[change]), Err(CKR_ATTRIBUTE_READ_ONLY));
+    }
+    let refusal = run_expecting_failure(&fixture().config, &words("key rotate ending --retire-now"));
+    assert!(refusal.contains("create another"), "{refusal}");
+}
+
+#[test]
+fn a_pair_without_the_mark_unwraps_after_its_date() {
+    let program = Program::new();
+    let key = program.generate_unwrapping_pair("rotated", &[]);
+    let wrapped = import_through("rotated");
+    assert_eq!(set(program.module, program.session, key, CKA_END_DATE, b"20200102"), CKR_OK);
+    program.unwrap_first_half(key, &wrapped).expect("a key");
 }
 
 /// Returns what `doctor` says about transport keys.
