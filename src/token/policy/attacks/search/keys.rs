@@ -285,8 +285,14 @@ impl AttributeSetTable {
     /// Also tries the calls that a parent's constraints may leave as the only ones: each mechanism of a derivation, and a
     /// template that asks for nothing.
     pub(super) fn for_constrained_parents(mut self) -> AttributeSetTable {
-        self.calls =
-            Derivation::ALL.map(|derivation| (derivation, Rc::new(derivation_calls(derivation)))).into();
+        for derivation in Derivation::ALL {
+            let mut calls = derivation_calls(derivation);
+            // Without `keys_as_data`, `flows.rs` refuses a hidden key in these, which the search would not notice.
+            calls.retain(|call| {
+                !matches!(call.mechanism, CKM_IKE1_EXTENDED_DERIVE | CKM_SP800_108_FEEDBACK_KDF)
+            });
+            self.calls.insert(derivation, Rc::new(calls));
+        }
         for kind in KeyKind::SECRET {
             let mut templates = self.templates[&kind].to_vec();
             templates.push(templates[0][..2].to_vec());

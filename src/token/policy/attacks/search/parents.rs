@@ -96,10 +96,13 @@ impl FinishedSearch {
             |value| matches!(search.secrets[*value].source, ValueOrigin::Derived(base, _) if base == parent),
         );
         let sent = search.partner_keys.iter().filter(|(under, _)| *under == parent).map(|(_, sent)| *sent);
-        for child in derived.chain(sent).filter(|child| !search.secrets[*child].handles.is_empty()) {
+        let is_made = |child: &usize| !search.secrets[*child].handles.is_empty();
+        for child in derived.filter(is_made) {
             found.push((child, 1));
             found.extend(self.descendants(child).into_iter().map(|(value, level)| (value, level + 1)));
         }
+        // An unwrapped key has no recipe of its own, so the promise ends with it.
+        found.extend(sent.filter(is_made).map(|child| (child, 1)));
         found
     }
 
