@@ -59,8 +59,11 @@ fn check_trusted_keys(check: String, token: &Token) -> Vec<Finding> {
         let matching = keys.iter().filter(|key| key.risks.contains(&risk));
         let names: Vec<_> =
             matching.map(|key| format!("{} {}", key.label, key.id).trim_start().to_owned()).collect();
-        let found =
-            format!("an officer trusts {}. {}", names.join(", "), risk.description().trim_end_matches('.'));
+        let found = format!(
+            "an officer trusts each of these: {}. {}",
+            names.join(", "),
+            risk.description().trim_end_matches('.')
+        );
         (!names.is_empty()).then(|| Finding::warning(check.clone(), found, risk.advice("ID").to_string()))
     };
     [TrustRisk::PrivateKeyInToken, TrustRisk::ChangesUsages, TrustRisk::Unseen]

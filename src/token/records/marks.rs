@@ -49,7 +49,7 @@ pub(crate) enum Mark<'a> {
 
 impl Mark<'_> {
     /// Returns the id that stands in for a user's. The names are part of the file format.
-    fn subject(self) -> Id {
+    pub(crate) fn subject(self) -> Id {
         let (name, parts): (&str, &[&[u8]]) = match &self {
             Mark::Lock(user) => ("lock", &[&user.0]),
             Mark::SecondFactor(user) => ("second factor", &[&user.0]),

@@ -158,6 +158,8 @@ fn trust_warns_unless_the_officer_sees_that_the_key_is_fit() {
         ("inside --class public", "in this token", "--for wrap"),
     ] {
         let (warning, id) = trust(&sandbox, key);
+        // An owner's change moves the trust into the record, where `doctor` cannot read it.
+        sandbox.output(&format!("strongroom key set-attribute {key} --name end-date --value 2999-01-01"));
         for text in [warning, doctor_on_keys(&sandbox)] {
             assert!(text.contains(&id) && text.contains(risk) && text.contains(command), "{text}");
         }
