@@ -142,8 +142,10 @@ fn complete_levels(children: &[ChildUsage]) -> Result<Vec<ChildUsage>, &'static 
     }
     if levels.iter().rev().skip(1).any(|usage| *usage != ChildUsage::Derive) {
         Err("--children has one usage for each level, and only keys that derive have a level below them")
-    } else if levels.len() > MAX_TEMPLATE_DEPTH {
-        Err("at most three levels can lie below one key")
+    } else if levels.len() + usize::from(levels.ends_with(&[ChildUsage::Wrap])) > MAX_TEMPLATE_DEPTH {
+        Err(
+            "at most three levels can lie below one key, and keys that derive or wrap have a level below them",
+        )
     } else {
         Ok(levels)
     }
@@ -161,7 +163,12 @@ fn root_constraints(levels: &[ChildUsage]) -> Template {
 
 /// A child can be made again, so its parent must impose its whole recipe.
 fn child_template(usage: ChildUsage, levels_below: &[ChildUsage]) -> Template {
-    [hidden(), only(usage.attributes(), &SECRET_KEY_USAGES), root_constraints(levels_below)].concat()
+    let constraints = if usage == ChildUsage::Wrap {
+        vec![unwraps_only_keys_that_stay()]
+    } else {
+        root_constraints(levels_below)
+    };
+    [hidden(), only(usage.attributes(), &SECRET_KEY_USAGES), constraints].concat()
 }
 
 fn agreeing_key(
@@ -176,11 +183,15 @@ fn agreeing_key(
 }
 
 /// Whoever has a wrapped key can unwrap it twice. The template keeps the second key from leaving under a trusted one.
+fn unwraps_only_keys_that_stay() -> AttributeEntry {
+    (CKA_UNWRAP_TEMPLATE, Value::Template(vec![flag(CKA_EXTRACTABLE, false)]))
+}
+
 fn unwrapping_pair(mechanism: u64) -> (Template, Template) {
     let allowed = (CKA_ALLOWED_MECHANISMS, Value::Mechanisms(vec![mechanism]));
-    let imposed = (CKA_UNWRAP_TEMPLATE, Value::Template(vec![flag(CKA_EXTRACTABLE, false)]));
     (
-        [only(&[CKA_UNWRAP], &PRIVATE_KEY_USAGES), vec![allowed.clone(), imposed]].concat(),
+        [only(&[CKA_UNWRAP], &PRIVATE_KEY_USAGES), vec![allowed.clone(), unwraps_only_keys_that_stay()]]
+            .concat(),
         [only(&[CKA_WRAP], &PUBLIC_KEY_USAGES), vec![allowed]].concat(),
     )
 }

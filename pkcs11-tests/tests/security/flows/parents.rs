@@ -134,6 +134,25 @@ fn a_pair_for_unwrapping_receives_only_keys_that_stay() {
 }
 
 #[test]
+fn a_derived_key_that_wraps_receives_only_keys_that_stay() {
+    let program = Program::new();
+    let (module, session, by) = (program.module, program.session, || mechanism(CKM_AES_KEY_WRAP));
+    run("key create sites --for derive --children wrap");
+    let root = program.find_key("sites", CKO_SECRET_KEY);
+    let site = module
+        .derive(session, kdf(CKM_HKDF_DERIVE, b"site"), root, &of_32_bytes(CKK_AES, &[]))
+        .expect("a key");
+    let wrapped = module
+        .wrap(session, by(), site, program.import(CKK_AES, &[7; 16], &readable(CKA_ENCRYPT)))
+        .expect("wrapped");
+    let unwrap = |more: &[Attribute]| {
+        module.unwrap(session, by(), site, &wrapped, &[&secret_key(CKK_AES)[..], more].concat())
+    };
+    assert!(unwrap(&[]).is_ok());
+    assert_eq!(unwrap(&[yes(CKA_EXTRACTABLE)]), INCONSISTENT);
+}
+
+#[test]
 fn only_a_trusted_key_of_the_command_keeps_a_roots_intermediate_key_from_signing() {
     let program = Program::new();
     let (module, session) = (program.module, program.session);
