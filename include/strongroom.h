@@ -48,7 +48,8 @@
 #define CKA_STRONGROOM_GIVEN_BY (CKA_VENDOR_DEFINED | 0x53520015UL)
 
 /* CK_BBOOL of RSA keys, false when absent, set only at creation (`strongroom key transport create`). Such a key needs
- * CKA_END_DATE, which can only move earlier. Unlike other keys, it does not unwrap after that date. */
+ * CKA_END_DATE, which can only move earlier. Unlike other keys, it does not unwrap after that date, and
+ * its CKA_STRONGROOM_AUDIT_USE cannot be cleared. */
 #define CKA_STRONGROOM_TRANSPORT (CKA_VENDOR_DEFINED | 0x53520018UL)
 
 /* Both of these in the template of a new private or secret token key make it a closed key, which works only while its

@@ -103,7 +103,7 @@ impl RestrictionRule {
     /// Returns whether this restriction can only be tightened for `key`. CKA_MODIFIABLE does not prevent a resumption.
     fn is_permanent_for(&self, key: &Object) -> bool {
         self.is_permanent
-            || self.kind == CKA_END_DATE && transport::is_marked(key)
+            || matches!(self.kind, CKA_END_DATE | CKA_STRONGROOM_AUDIT_USE) && transport::is_marked(key)
             || self.kind != CKA_STRONGROOM_SUSPENDED && key.get(CKA_MODIFIABLE) == Some(&Value::Bool(false))
     }
 }

@@ -14,7 +14,7 @@ use super::attribute::{
 use super::rules::{self, AttributeRule, AttributeRules, Default};
 use super::{
     AttributeEntry, AttributeType, Object, Template, Value, attribute, certificate, check_value, closed,
-    trust, validity, version,
+    transport, trust, validity, version,
 };
 use crate::config::is_drop_in;
 use cache::{CacheKey, CreationContext};
@@ -379,9 +379,9 @@ fn check_attribute_change(
         is_read_only(object, caller) && rule.has(rules::MODIFIABLE | rules::MAY_BE_SET_TO_EMPTY) && !one_way;
     let needs_officer = rule.has(rules::OFFICER_ONLY) || new_use && trusted;
     let extends_end_date = rule.kind == CKA_END_DATE && !version::can_set_end_date(object, to);
-    // Copying a key must not turn off the auditing of its use.
+    // Copying a key must not turn off the auditing of its use, and nothing turns off that of a transport key.
     let escapes_audit = rule.kind == CKA_STRONGROOM_AUDIT_USE
-        && how == rules::MODIFIABLE_ON_COPY
+        && (how == rules::MODIFIABLE_ON_COPY || transport::is_marked(object))
         && *to == Value::Bool(false);
     let refused = reverts_one_way_flag
         || bypasses_modifiable

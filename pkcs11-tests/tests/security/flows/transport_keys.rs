@@ -9,6 +9,7 @@ use pkcs11_tests::params::with;
 use pkcs11_tests::{Result, call, check, fixture};
 use std::process::Command;
 
+const CKA_STRONGROOM_AUDIT_USE: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0001;
 const CKA_STRONGROOM_TRANSPORT: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0018;
 
 fn oaep_with_sha256() -> CK_RSA_PKCS_OAEP_PARAMS {
@@ -120,7 +121,9 @@ fn a_new_transport_key_logs_its_uses_and_ends_at_its_date_for_every_caller() {
             assert_eq!(set(module, session, key, CKA_END_DATE, later), CKR_ATTRIBUTE_READ_ONLY);
         }
     }
-    assert_eq!(set(module, session, key, CKA_STRONGROOM_TRANSPORT, &[CK_FALSE]), CKR_ATTRIBUTE_READ_ONLY);
+    for kind in [CKA_STRONGROOM_TRANSPORT, CKA_STRONGROOM_AUDIT_USE] {
+        assert_eq!(set(module, session, key, kind, &[CK_FALSE]), CKR_ATTRIBUTE_READ_ONLY);
+    }
     for change in [bytes(CKA_END_DATE, b"29990101"), no(CKA_STRONGROOM_TRANSPORT)] {
         assert_eq!(copy(&[change]), Err(CKR_ATTRIBUTE_READ_ONLY));
     }
