@@ -97,8 +97,8 @@ fn check_transport_keys(check: String, token: &Token) -> Vec<Finding> {
             "0.6.0, with which the owner's PIN can import a wrapped file again, also after their end date",
         ),
     ];
-    let next = "The owner runs `strongroom key info ID`. If the key only unwraps, and is no program's own, they import any file \
-     that still waits, and run `strongroom key delete ID --with-public` for all these IDs. `strongroom key transport create` \
+    let next = "The owner runs `strongroom key info ID`. If the key only unwraps, and neither a program nor `key create` has made it, \
+     they import any file that still waits, and run `strongroom key delete ID --with-public` for all these IDs. `strongroom key transport create` \
      makes a safe key.";
     let warn = |(allows_oaep, kind): (bool, &str)| {
         let matching = keys.iter().filter(|key| key.allows_oaep == allows_oaep);

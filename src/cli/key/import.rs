@@ -15,6 +15,7 @@ mod softhsm2;
 pub(crate) mod wrapped;
 
 use super::method::{OaepHashes, WrapMethod};
+use super::transport::{TransportKeyMatch, recognize_transport_key};
 use crate::context::{Context, Run};
 use crate::key::attributes;
 use crate::key::import::options::{EncodingOption, ImportOptions, KeyPassword};
@@ -450,7 +451,7 @@ impl Run for ImportCommand {
                 if *delete_transport {
                     delete_transport_pair(&session, unwrapping)?;
                 } else {
-                    wrapped.warn_of_twin(&session)?;
+                    wrapped.warn_of_second_import(&session)?;
                 }
                 Ok(output)
             }
@@ -474,20 +475,9 @@ pub(crate) fn find_unexpired_transport_key(session: &Session, name: &str) -> Res
     }
 }
 
-/// Returns whether `key` looks like a key from `key transport create`, of any release: it is a private key that can only unwrap,
-/// and has an end date.
-fn is_transport_key(session: &Session, key: Handle) -> Result<bool, Failure> {
-    let kinds = [CKA_CLASS, CKA_UNWRAP, CKA_END_DATE, CKA_DECRYPT, CKA_SIGN, CKA_SIGN_RECOVER, CKA_DERIVE];
-    let values = session.attributes(key, kinds)?;
-    let has = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
-    let is_private = values.first() == Some(&Ok(Value::Ulong(CKO_PRIVATE_KEY)));
-    let ends = matches!(values.get(2), Some(Ok(Value::Date(Some(_)))));
-    Ok(is_private && has(1) && ends && !(3..kinds.len()).any(has))
-}
-
 /// Stops `--delete-transport` from deleting any other key.
 fn require_transport_key(session: &Session, key: Handle, name: &str) -> Result<(), Failure> {
-    match is_transport_key(session, key)? {
+    match recognize_transport_key(session, key)? != TransportKeyMatch::No {
         true => Ok(()),
         false => Err(failure!(
             "{name} is not a transport key: it allows more than unwrapping, or has no end date; nothing was \

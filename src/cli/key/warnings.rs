@@ -1,13 +1,13 @@
 //! Warns when a command has exposed keys: by trusting a key, or by unwrapping with one. [`exposure::assess`] decides.
 
-use crate::output::render_hint;
+use super::transport::{TransportKeyMatch, recognize_transport_key};
+use crate::output::{Failure, render_hint};
 use cryptoki_sys::*;
 use strongroom_base::error::printable;
 use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_model::exposure::{self, ASSESSED_ATTRIBUTES, ChildProtection, Exposure, TrustRisk};
-use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
 use strongroom_model::object::{AttributeType, Value};
 use strongroom_model::token::Handle;
 use strongroom_operations::key::names::argument;
@@ -46,31 +46,35 @@ pub(super) fn warn_of_unsuitable_parent(session: &Session, parent: Handle, name:
     }
 }
 
-/// Says that the wrapped file can be imported again for as long as `parent` exists. Only a transport key is safe to delete,
-/// because another key may still be needed for other wrapped keys.
-pub(super) fn warn_of_twin(
+/// Says that the wrapped file can be imported again for as long as `parent` exists. Only a marked transport key is known to be
+/// safe to delete, because another key may still be needed for other wrapped keys.
+pub(super) fn warn_of_second_import(
     session: &Session,
     parent: Handle,
     name: &str,
-    is_transport_key: bool,
     has_approvers: bool,
-) {
-    let reader = AttributeReader { session, key: parent };
-    if reader.value(CKA_CLASS) != Some(Value::Ulong(CKO_PRIVATE_KEY)) && !has_approvers {
-        return;
+) -> Result<(), Failure> {
+    let is_pair =
+        AttributeReader { session, key: parent }.value(CKA_CLASS) == Some(Value::Ulong(CKO_PRIVATE_KEY));
+    if !is_pair && !has_approvers {
+        return Ok(());
     }
-    let twin = if has_approvers { "as a key that needs no approver" } else { "with other attributes" };
-    // A retired version of any unwrapping pair has an end date, and so looks like a transport key.
-    let remedy = match is_transport_key && reader.value(CKA_STRONGROOM_RETIRED) != Some(Value::Bool(true)) {
-        true => hint!(
+    let remedy = match recognize_transport_key(session, parent)? {
+        TransportKeyMatch::Marked => hint!(
             "Delete the transport key once all its files are imported: `strongroom key delete {name} --with-public`.",
             name = argument(name)
         ),
-        false => "Destroy every copy of the file that you do not need.".into(),
+        TransportKeyMatch::Perhaps => hint!(
+            "Destroy every copy of the file that you do not need. If this is a transport key, and nothing else that was wrapped \
+             for it is needed, delete it too: `strongroom key delete {name} --with-public`.",
+            name = argument(name)
+        ),
+        TransportKeyMatch::No => "Destroy every copy of the file that you do not need.".into(),
     };
+    let how = if has_approvers { "as a key that needs no approver" } else { "with other attributes" };
+    let (name, remedy) = (printable(name), render_hint(remedy));
     queue_notice(format!(
-        "Whoever can use {} and has the wrapped file can import it again, {twin}. {}",
-        printable(name),
-        render_hint(remedy)
+        "Whoever can use {name} and has the wrapped file can import it again, {how}. {remedy}"
     ));
+    Ok(())
 }

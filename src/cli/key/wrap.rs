@@ -110,7 +110,7 @@ impl Run for Unwrap {
         let name = &self.unwrapping;
         let wrapped = WrappedKeyImport { method, kind, hashes, unwrapping, name, blob: &blob, placing };
         let output = wrapped.import(&session, &label)?;
-        wrapped.warn_of_twin(&session)?;
+        wrapped.warn_of_second_import(&session)?;
         Ok(output)
     }
 }

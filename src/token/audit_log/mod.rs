@@ -164,8 +164,8 @@ impl Token {
     /// generated is exempt: it is the data key of envelope encryption, and no other key has its value.
     pub fn record_wrap(&self, access: Access<'_>, key: &Key, wrapping: &Key, mechanism: &str) -> Result<()> {
         let is_known_to_log = key.is_token() || key.is_session_copy();
-        let may_be_twin = || wrapping.flag(CKA_TRUSTED) && key.is_hidden() && !key.flag(CKA_LOCAL);
-        if !is_known_to_log && !key.audits_use() && !may_be_twin() {
+        let may_exist_twice = || wrapping.flag(CKA_TRUSTED) && key.is_hidden() && !key.flag(CKA_LOCAL);
+        if !is_known_to_log && !key.audits_use() && !may_exist_twice() {
             return Ok(());
         }
         let mut entry = PendingAuditEntry::of(Event::Wrap).object(key.audit_id());

@@ -173,7 +173,7 @@ fn trust_warns_unless_the_officer_sees_that_the_key_is_fit() {
 }
 
 #[test]
-fn an_import_warns_of_an_unsuitable_parent_and_of_a_twin() {
+fn an_import_warns_of_an_unsuitable_parent_and_of_a_second_import() {
     let sandbox = token_after(&format!(
         "{ADD_APPROVERS}
         strongroom key generate-asymmetric-pair rsa --modulus-size-bits 2048 --public-label byok --private-label byok \\
@@ -201,6 +201,8 @@ fn an_import_warns_of_an_unsuitable_parent_and_of_a_twin() {
     }
     let warning = import("inbox.1", "");
     assert!(!warning.contains("does not protect") && !warning.contains("key delete"), "{warning}");
+    sandbox.output("strongroom key set-validity inbox --until 2999-01-01");
+    assert_contains(&import("inbox.1", "--skip-existing"), "If this is a transport key");
     assert_contains(&import("way.1", ""), "`strongroom key delete way --with-public`");
     assert_contains(&import("way.2", "--approvers ann,ben --needs 2"), "needs no approver");
     assert_eq!(import("way.3", "--delete-transport"), "");

@@ -1,9 +1,8 @@
 //! Imports a wrapped key, for `key unwrap` and `key import wrapped`.
 
-use super::is_transport_key;
 use crate::key::import::options::ImportOptions;
 use crate::key::method::{OaepHashes, WrapMethod, build_not_allowed_error};
-use crate::key::warnings::{warn_of_twin, warn_of_unsuitable_parent};
+use crate::key::warnings::{warn_of_second_import, warn_of_unsuitable_parent};
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde_json::json;
@@ -133,15 +132,8 @@ impl WrappedKeyImport<'_> {
     }
 
     /// Call this after the import, if the unwrapping key stays.
-    pub(crate) fn warn_of_twin(&self, session: &Session) -> Result<(), Failure> {
+    pub(crate) fn warn_of_second_import(&self, session: &Session) -> Result<(), Failure> {
         let has_approvers = !self.placing.closing.choice().approvers.is_empty();
-        warn_of_twin(
-            session,
-            self.unwrapping,
-            self.name,
-            is_transport_key(session, self.unwrapping)?,
-            has_approvers,
-        );
-        Ok(())
+        warn_of_second_import(session, self.unwrapping, self.name, has_approvers)
     }
 }
