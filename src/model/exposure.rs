@@ -187,7 +187,7 @@ impl ChildProtection {
         match self {
             ChildProtection::Protected => "No program can make the keys that come from it again in a readable way.".into(),
             ChildProtection::DependsOnOrigin => {
-                "It protects the keys that come from it only if nobody knows it, or can make it again with other attributes. The \
+                "It protects the keys that come from it unless somebody knows it, or can make it again with other attributes. The \
                  token cannot check that."
                     .into()
             }

@@ -163,7 +163,7 @@ codes! {
         "Nothing to do: the standard requires C_GetFunctionStatus and C_CancelFunction to return this code.";
     FunctionNotSupported = CKR_FUNCTION_NOT_SUPPORTED:
         "The function is not built into this version.",
-        "Most programs can fall back to another function.";
+        "If a service is too old for the call, upgrade it. Otherwise, most programs can fall back to another function.";
     GeneralError = CKR_GENERAL_ERROR:
         "An internal error occurred in the library. The session stays usable.",
         "Check the log, and include the error line in a bug report.";
@@ -182,7 +182,7 @@ codes! {
          usage flags, and `strongroom key info`. For a key with approvers, see `strongroom key open --help`.";
     KeyHandleInvalid = CKR_KEY_HANDLE_INVALID:
         "There is no such key, or you cannot access it: handles are valid in one process only, and private keys \
-         are visible only after their owner logs in.",
+         are visible only after their owner logs in. Or the key does not match a CKA_WRAP_TEMPLATE.",
         "Log in, search for the key again, and use the handle that this process gets.";
     KeyIndigestible = CKR_KEY_INDIGESTIBLE:
         "The key's value may not be digested.",
@@ -196,8 +196,8 @@ codes! {
     KeyNotWrappable = CKR_KEY_NOT_WRAPPABLE:
         "The key may not be wrapped with this wrapping key: it is of the wrong class, CKA_WRAP_WITH_TRUSTED is \
          true and the wrapping key is not trusted, or a key protection rule forbids it.",
-        "Have an officer set CKA_TRUSTED on the wrapping key, or wrap with a trusted one; the log names the rule \
-         and its switch.";
+        "Wrap with a trusted key, or have an officer trust this one, whose holder can then read every extractable key; \
+         the log names the rule and its switch.";
     KeySizeRange = CKR_KEY_SIZE_RANGE:
         "The key is too small or too large for the mechanism.",
         "`strongroom mechanism info NAME` shows the supported key sizes.";
@@ -315,8 +315,8 @@ codes! {
         "The log names the missing attribute; it is usually CKA_CLASS, CKA_KEY_TYPE, CKA_EC_PARAMS or \
          CKA_MODULUS_BITS.";
     TemplateInconsistent = CKR_TEMPLATE_INCONSISTENT:
-        "The template has attributes that conflict with each other, with the kind of object, or with a key \
-         protection rule.",
+        "The template has attributes that conflict with each other, with the kind of object, with the template that a \
+         parent key imposes, or with a key protection rule.",
         "The log names the conflicting attributes and the switch that relaxes the rule. Remove attributes that \
          the class does not have, and create a separate key for each use.";
     TokenNotPresent = CKR_TOKEN_NOT_PRESENT:

@@ -239,6 +239,11 @@ impl Run for KeyCreate {
                 "No key was created: one of fewer than {MIN_HIDDEN_LENGTH} bytes can be guessed."
             ));
         }
+        if parent.as_ref().is_some_and(RequestedParent::derives)
+            && !self.closing.choice().approvers.is_empty()
+        {
+            return Err(usage!("No key was created: a key with approvers can neither derive nor use ECDH."));
+        }
         if !self.skip_existing {
             self.confirm_duplicate_label(context)?;
         } else if let Some(output) = self.check_existing(context, parent.as_ref())? {

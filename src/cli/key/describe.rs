@@ -19,7 +19,7 @@ use strongroom_keyfile::names::curve_name;
 use strongroom_keyfile::pem;
 use strongroom_model::exposure::{self, ASSESSED_ATTRIBUTES};
 use strongroom_model::object::attribute::{
-    AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_RECIPE_UNMET, Value,
+    AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_RECIPE_UNMET, CKA_STRONGROOM_TRANSPORT, Value,
 };
 use strongroom_model::recipe::RecipeRequirement;
 use strongroom_model::token::Handle;
@@ -65,6 +65,8 @@ pub(crate) struct KeyDetails {
     destroyable: Option<bool>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     audit_use: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    transport_key: bool,
     start_date: String,
     end_date: String,
     allowed_mechanisms: String,
@@ -201,7 +203,7 @@ fn build_pkcs11_uri(reader: &DescribedKey<'_>) -> Result<String, Failure> {
 }
 
 /// The attributes that `key info` reads in one call, besides the [`KEY_USAGES`].
-const INFO_ATTRIBUTES: [AttributeType; 24] = [
+const INFO_ATTRIBUTES: [AttributeType; 25] = [
     CKA_ALLOWED_MECHANISMS,
     CKA_ALWAYS_SENSITIVE,
     CKA_CHECK_VALUE,
@@ -223,6 +225,7 @@ const INFO_ATTRIBUTES: [AttributeType; 24] = [
     CKA_START_DATE,
     CKA_STRONGROOM_AUDIT_USE,
     CKA_STRONGROOM_RECIPE_UNMET,
+    CKA_STRONGROOM_TRANSPORT,
     CKA_TRUSTED,
     CKA_VALUE_LEN,
     CKA_WRAP_WITH_TRUSTED,
@@ -338,6 +341,7 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
         modifiable: reader.flag(CKA_MODIFIABLE),
         destroyable: reader.flag(CKA_DESTROYABLE),
         audit_use: reader.flag(CKA_STRONGROOM_AUDIT_USE) == Some(true),
+        transport_key: reader.flag(CKA_STRONGROOM_TRANSPORT) == Some(true),
         start_date: reader.format_attribute(CKA_START_DATE),
         end_date: reader.format_attribute(CKA_END_DATE),
         allowed_mechanisms: reader.format_attribute(CKA_ALLOWED_MECHANISMS),

@@ -266,9 +266,10 @@ fn set_validity(
             Failure::new("Nothing was changed: the start date is after the end date.")
                 .hint("specify both --from and --until.")
         }
-        Code::AttributeReadOnly => failure!("Nothing was changed: a newer version has replaced {key}.")
+        Code::AttributeReadOnly => failure!("Nothing was changed: {key} is a transport key, or a newer version has replaced it.")
             .because(
-                "The end date of a replaced version can only be moved earlier, unless the key has approvers.",
+                "The end date of a transport key can only be moved earlier. So can that of a replaced version, unless the key has \
+                 approvers.",
             ),
         _ => explain_key_change_error(session, found, Error::new(code), key),
     }

@@ -59,14 +59,18 @@ pub(crate) fn build_not_allowed_error(error: Error, key: &str, other: &str, oper
 
     match code {
         Code::KeyFunctionNotPermitted => failure!(
-            "{key} may not {operation}: its {operation} attribute is false, it also allows data operations such \
-             as encrypt, or it is not currently usable. ({code})"
+            "{key} may not {operation}: it has expired or is suspended, its {operation} attribute is false, or it also \
+             allows data operations such as encrypt. ({code})"
         )
         .hint(hint!(
-            "`strongroom key info {key}` shows its usages, which were set at creation. `strongroom key create NAME --for \
-             wrap` makes a dedicated wrapping key.",
+            "`strongroom key info {key}` shows its state and its usages. `strongroom key create NAME --for {operation}` makes \
+             a dedicated key.",
+            operation,
             key = argument(key)
         )),
+        Code::KeyHandleInvalid if operation == "wrap" => failure!("{key} may not wrap {other}, which does not match its template. ({code})")
+            .hint("a key from `strongroom key create NAME --for wrap` wraps keys that can sign, or with --children encrypt AES keys \
+             that can decrypt. They must allow every mechanism."),
         Code::KeyUnextractable => {
             failure!("{other} cannot be exported: its extractable attribute is false. ({code})")
                 .hint("this attribute cannot be changed; if you need an exportable key, generate a new one with \

@@ -2,9 +2,10 @@
 
 use crate::output::{Failure, Output, usage};
 use clap::ValueEnum;
-use cryptoki_sys::CKK_RSA;
+use cryptoki_sys::{CKA_DERIVE, CKK_RSA};
 use serde_json::json;
 use strongroom_base::hint::{Hint, hint};
+use strongroom_model::object::Value;
 use strongroom_model::parent::{ChildUsage, ParentAttributes, ParentPurpose};
 use strongroom_operations::key::names::argument;
 
@@ -76,15 +77,19 @@ impl PurposeOptions {
 }
 
 impl RequestedParent {
+    pub(super) fn derives(&self) -> bool {
+        self.attributes.secret.contains(&(CKA_DERIVE, Value::Bool(true)))
+    }
+
     /// Says what the new key can do, because its templates make some calls fail that other keys allow.
     pub(super) fn add_to_output(&self, label: &str, output: Output) -> Output {
         let line: Hint = match (self.purpose, self.first_level) {
             (ParentPurpose::Wrap, Some(ChildUsage::Encrypt)) => {
-                "It wraps extractable AES keys that can decrypt. They come back non-extractable, and cannot unwrap or derive.".into()
+                "It wraps extractable AES keys that can decrypt. They come back non-extractable, and without the usages unwrap and derive.".into()
             }
             (ParentPurpose::Wrap, _) => {
                 "It wraps extractable keys that can sign, as AES, HMAC and signing keys can by default. They come back \
-                 non-extractable, and cannot unwrap or derive."
+                 non-extractable, and without the usages unwrap and derive."
                     .into()
             }
             (ParentPurpose::Unwrap, _) => hint!(
