@@ -5,7 +5,9 @@
 
 use crate::flows::MIN_HIDDEN_LENGTH;
 use crate::mechanism::Key;
-use crate::object::attribute::{CKA_STRONGROOM_KEEPS_USAGES, CKA_STRONGROOM_RECIPE_UNMET};
+use crate::object::attribute::{
+    CKA_STRONGROOM_KEEPS_USAGES, CKA_STRONGROOM_RECIPE_UNMET, CKA_STRONGROOM_UNWRAPS_EXTRACTABLE,
+};
 use crate::object::{AttributeType, Value};
 use crate::parent::{self, ParentPurpose};
 use crate::recipe;
@@ -13,7 +15,7 @@ use cryptoki_sys::*;
 use strongroom_base::hint::{Hint, hint};
 
 /// The attributes that [`assess`] asks for.
-pub const ASSESSED_ATTRIBUTES: [AttributeType; 11] = [
+pub const ASSESSED_ATTRIBUTES: [AttributeType; 12] = [
     CKA_ALWAYS_SENSITIVE,
     CKA_CLASS,
     CKA_DERIVE,
@@ -23,6 +25,7 @@ pub const ASSESSED_ATTRIBUTES: [AttributeType; 11] = [
     CKA_SENSITIVE,
     CKA_STRONGROOM_KEEPS_USAGES,
     CKA_STRONGROOM_RECIPE_UNMET,
+    CKA_STRONGROOM_UNWRAPS_EXTRACTABLE,
     CKA_UNWRAP,
     CKA_VALUE_LEN,
 ];
@@ -55,6 +58,8 @@ pub enum KeyExit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChildProtection {
     Protected,
+    /// What it unwraps stays hidden, but can be unwrapped again as an extractable key.
+    ProtectedUnlessExported,
     /// The parent meets its recipe, but was not generated here, and so may exist without it too.
     DependsOnOrigin,
     /// The field is the kind of parent that would protect them.
@@ -71,12 +76,18 @@ pub enum TrustRisk {
     ChangesUsages,
 }
 
-/// Returns an attribute that the token computes for [`assess`], because the command cannot read templates. Returns `None` for
-/// all other attributes, and if the key lacks this one.
+/// The attributes that the token computes for [`assess`], because the command cannot read templates.
+pub const COMPUTED_ATTRIBUTES: [AttributeType; 3] =
+    [CKA_STRONGROOM_RECIPE_UNMET, CKA_STRONGROOM_KEEPS_USAGES, CKA_STRONGROOM_UNWRAPS_EXTRACTABLE];
+
+/// Returns one of the [`COMPUTED_ATTRIBUTES`]. Returns `None` for all other attributes, and if the key lacks this one.
 pub fn compute_attribute(key: &Key, kind: AttributeType) -> Option<Value> {
     match kind {
         CKA_STRONGROOM_RECIPE_UNMET => recipe::unmet_requirements(key).map(Value::Ulong),
         CKA_STRONGROOM_KEEPS_USAGES => Some(Value::Bool(parent::keeps_usages(key.object()))),
+        CKA_STRONGROOM_UNWRAPS_EXTRACTABLE => {
+            Some(Value::Bool(!key.object().template_fixes(CKA_UNWRAP_TEMPLATE, CKA_EXTRACTABLE, false)))
+        }
         _ => None,
     }
 }
@@ -115,7 +126,9 @@ pub fn assess(attribute: impl Fn(AttributeType) -> Option<Value>) -> Exposure {
         (_, true, _) => ParentPurpose::Unwrap,
         _ => ParentPurpose::Agree,
     };
+    let unwraps_extractable = is(CKA_UNWRAP, true) && !is(CKA_STRONGROOM_UNWRAPS_EXTRACTABLE, false);
     let children = number(CKA_STRONGROOM_RECIPE_UNMET).map(|unmet| match unmet {
+        0 if exits.is_empty() && unwraps_extractable => ChildProtection::ProtectedUnlessExported,
         0 if exits.is_empty() => ChildProtection::Protected,
         0 if !is_local && !is_short => ChildProtection::DependsOnOrigin,
         _ => ChildProtection::Unprotected(purpose),
@@ -186,6 +199,11 @@ impl ChildProtection {
     pub fn description(self) -> Hint {
         match self {
             ChildProtection::Protected => "No program can make the keys that come from it again in a readable way.".into(),
+            ChildProtection::ProtectedUnlessExported => {
+                "What it unwraps stays hidden. But its users may unwrap it again as an extractable key, and wrap that for whoever \
+                 holds a trusted key."
+                    .into()
+            }
             ChildProtection::DependsOnOrigin => {
                 "It protects the keys that come from it unless somebody knows it, or can make it again with other attributes. The \
                  token cannot check that."

@@ -77,6 +77,9 @@ pub const CKA_STRONGROOM_APPROVALS_NEEDED: AttributeType = CKA_VENDOR_DEFINED as
 pub const CKA_STRONGROOM_RECIPE_UNMET: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0016;
 /// The result of `parent::keeps_usages`. It too is only for the command.
 pub const CKA_STRONGROOM_KEEPS_USAGES: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0019;
+/// Whether the key's CKA_UNWRAP_TEMPLATE permits extractable keys. It too is only for the command.
+pub const CKA_STRONGROOM_UNWRAPS_EXTRACTABLE: AttributeType =
+    CKA_VENDOR_DEFINED as AttributeType | 0x5352_001a;
 
 /// The flags that permit an operation with a key. Signed statements and sealed session copies depend on this order.
 pub const USAGES: [AttributeType; 11] = [

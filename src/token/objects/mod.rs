@@ -45,8 +45,7 @@ use strongroom_model::approval::acts;
 use strongroom_model::key_change::check_expected_attributes;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
-    self, AttributeType, CKA_STRONGROOM_KEEPS_USAGES, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER,
-    CKA_STRONGROOM_RECIPE_UNMET, CKA_STRONGROOM_SHARED_WITH,
+    self, AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
 };
 use strongroom_model::object::{Object, Template, Value};
 use strongroom_model::token::{Handle, Role};
@@ -241,7 +240,7 @@ impl Token {
         kinds: &[AttributeType],
     ) -> Result<Vec<Result<Value>>> {
         let mut values = self.attributes(access, handle, kinds)?;
-        for computed in [CKA_STRONGROOM_RECIPE_UNMET, CKA_STRONGROOM_KEEPS_USAGES] {
+        for computed in exposure::COMPUTED_ATTRIBUTES {
             if let Some(position) = kinds.iter().position(|kind| *kind == computed) {
                 let value =
                     exposure::compute_attribute(&self.resolve_to_describe(access, handle)?.1, computed);

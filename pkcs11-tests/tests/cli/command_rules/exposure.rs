@@ -203,6 +203,8 @@ fn an_import_warns_of_an_unsuitable_parent_and_of_a_second_import() {
     assert!(!warning.contains("does not protect") && !warning.contains("key delete"), "{warning}");
     sandbox.output("strongroom key set-validity inbox --until 2999-01-01");
     assert_contains(&import("inbox.1", "--skip-existing"), "If this is a transport key");
+    let as_parent = |key| sandbox.json(&format!("key info {key}"))["as_parent"].to_string();
+    assert!(as_parent("way").contains("trusted key") && as_parent("inbox").contains("No program"));
     assert_contains(&import("way.1", ""), "`strongroom key delete way --with-public`");
     assert_contains(&import("way.2", "--approvers ann,ben --needs 2"), "needs no approver");
     assert_eq!(import("way.3", "--delete-transport"), "");

@@ -181,8 +181,7 @@ fn assert_key_info_is_sound(finished: &FinishedSearch) {
         }
         let ValueOrigin::Generated(shape) = secret.source else { continue };
         let shape = &finished.search.shapes.all[shape];
-        // An unwrapped key can be unwrapped again as extractable, and then leave under a trusted key.
-        if assess_key(&shape.key).children == Some(ChildProtection::Protected) && !shape.unwraps {
+        if assess_key(&shape.key).children == Some(ChildProtection::Protected) {
             protecting += 1;
             assert_eq!(
                 finished.find_attack_below(value),
