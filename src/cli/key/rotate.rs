@@ -150,6 +150,10 @@ impl Rotate {
                 "Nothing was changed: keys of this size can still be used, but no longer generated.",
             )
             .hint("generate a longer key with another label, and migrate your programs to it."),
+            Code::TemplateIncomplete => {
+                Failure::new("Nothing was changed: this key can have no new version.")
+                    .hint("create a new key, such as a transport key with `strongroom key transport create`.")
+            }
             _ => build_key_change_error(Error::new(code), &self.key),
         })
     }

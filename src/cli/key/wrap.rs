@@ -1,8 +1,10 @@
 //! `key wrap` and `key unwrap`, with the same wrapping methods as the CloudHSM CLI.
 
+use super::import::find_unexpired_transport_key;
 use super::import::wrapped::{KeyTypeClass, WrappedKeyImport};
 use super::method::{OaepHashes, WrapMethod, build_not_allowed_error};
 use super::result::write_wrapped_key;
+use super::transport::{TransportKeyMatch, recognize_transport_key};
 use crate::context::{Context, Run};
 use crate::key::import::options::ImportOptions;
 use crate::output::{CommandResult, failure};
@@ -105,6 +107,9 @@ impl Run for Unwrap {
         let blob = read::file(&self.path)?;
         let session = context.user_session()?;
         let unwrapping = find_unique_key(&session, &self.unwrapping, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
+        if recognize_transport_key(&session, unwrapping)? == TransportKeyMatch::Marked {
+            find_unexpired_transport_key(&session, &self.unwrapping)?;
+        }
         let label = read::default_label_from_path(&self.path);
         let (method, kind, hashes, placing) = (self.method, self.key_type_class, &self.hashes, &self.placing);
         let name = &self.unwrapping;
