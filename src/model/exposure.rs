@@ -209,19 +209,26 @@ impl ChildProtection {
                  token cannot check that."
                     .into()
             }
-            ChildProtection::Unprotected(purpose) => hint!(
-                "{risk} `strongroom key create NAME --for {purpose}` makes a key that prevents that.",
-                purpose = purpose.name(),
-                risk = match purpose {
-                    ParentPurpose::Wrap | ParentPurpose::Unwrap => {
-                        "Its users may be able to read a key that was wrapped for it, if they have the wrapped key."
-                    }
-                    ParentPurpose::Derive => {
-                        "Its users can derive its children again with other attributes, and so may read them or what they protect."
-                    }
-                    ParentPurpose::Agree => "If it is used for key agreement, its users may be able to read the shared secrets.",
-                }
-            ),
+            ChildProtection::Unprotected(ParentPurpose::Wrap) => {
+                "Its users may be able to read a key that was wrapped under it, if they have the wrapped key. `strongroom key create \
+                 NAME --for wrap` makes a key that prevents that."
+                    .into()
+            }
+            ChildProtection::Unprotected(ParentPurpose::Unwrap) => {
+                "Its users may be able to read a key that was wrapped for it, if they have the wrapped key. `strongroom key create \
+                 NAME --for unwrap` makes a key that prevents that."
+                    .into()
+            }
+            ChildProtection::Unprotected(ParentPurpose::Derive) => {
+                "Its users can derive its children again with other attributes, and so may read them or what they protect. \
+                 `strongroom key create NAME --for derive` makes a key that prevents that."
+                    .into()
+            }
+            ChildProtection::Unprotected(ParentPurpose::Agree) => {
+                "If it is used for key agreement, its users may be able to read the shared secrets. `strongroom key create NAME \
+                 --for agree` makes a key that prevents that."
+                    .into()
+            }
         }
     }
 }

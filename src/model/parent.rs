@@ -2,6 +2,7 @@
 //!
 //! The search for attacks takes its parents from here (`token/policy/attacks/search/parents.rs`).
 
+use crate::mechanism::SP800_108_MECHANISMS;
 use crate::object::attribute::MAX_TEMPLATE_DEPTH;
 use crate::object::{AttributeEntry, AttributeType, Object, Template, Value};
 use cryptoki_sys::*;
@@ -45,10 +46,6 @@ const PUBLIC_KEY_USAGES: [AttributeType; 4] = [CKA_ENCRYPT, CKA_VERIFY, CKA_WRAP
 
 /// The length of an agreed or decapsulated secret, in bytes. A fixed length keeps check values from revealing it.
 const SHARED_SECRET_LENGTH: u64 = 32;
-
-/// The derivations that cannot make an intermediate key, and that therefore suit a key whose children derive too.
-const DERIVATIONS_IN_ONE_STEP: [u64; 3] =
-    [CKM_SP800_108_COUNTER_KDF, CKM_SP800_108_FEEDBACK_KDF, CKM_SP800_108_DOUBLE_PIPELINE_KDF];
 
 impl ParentPurpose {
     /// The value of `key create --for`.
@@ -156,7 +153,8 @@ fn root_constraints(levels: &[ChildUsage]) -> Template {
     let Some(first) = levels.first() else { return Vec::new() };
     let mut constraints = vec![(CKA_DERIVE_TEMPLATE, Value::Template(child_template(*first, &levels[1..])))];
     if *first == ChildUsage::Derive {
-        constraints.push((CKA_ALLOWED_MECHANISMS, Value::Mechanisms(DERIVATIONS_IN_ONE_STEP.to_vec())));
+        // Unlike HKDF and the hashes, these cannot make an intermediate key, which would escape the template.
+        constraints.push((CKA_ALLOWED_MECHANISMS, Value::Mechanisms(SP800_108_MECHANISMS.to_vec())));
     }
     constraints
 }

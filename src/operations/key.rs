@@ -5,6 +5,7 @@ pub mod find;
 pub mod names;
 pub mod namesakes;
 pub mod state;
+pub mod transport;
 
 use cryptoki_sys::*;
 use strongroom_model::object::attribute::CKA_STRONGROOM_SHARED_WITH;

@@ -225,9 +225,9 @@ fn parse_trace_calls(text: &str) -> Vec<&str> {
 
 const EXPECTED_TRACE_FRAGMENTS: &[&str] = &[
     "so CKM_IKE2_PRF_PLUS_DERIVE may not use it as data (combine two keys with HKDF, one of them as its salt; if that is \
-     impossible, set `keys_as_data = true` in [slot.allow])",
+     impossible, set `keys_as_data = true` in [slot.allow], but then a secret key that can derive is read",
     "must have at least 16 bytes, not 15 (derive whole blocks, or at least 16 bytes with HKDF; if that is impossible, set \
-     `short_derived_keys = true` in [slot.allow])",
+     `short_derived_keys = true` in [slot.allow], but then check values reveal",
     "a hidden key of 33 bytes would take only 1 from its last block of 32",
     "C_GetInterface(pInterfaceName=Some(\"PKCS 11\"), pVersion=3.2, ppInterface=*, flags=0x0) = CKR_OK",
     "C_Initialize(pInitArgs=NULL) = CKR_OK",

@@ -21,7 +21,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         KEY_COMMANDS,
         "create lifecycle open replicate transport wrap > import rotate > generate > describe > list > attributes \
-         > approvers versions > method openings refusal result > algorithm",
+         > approvers versions > method openings purpose refusal result warnings > algorithm",
     ),
 ];
 

@@ -15,7 +15,6 @@ mod softhsm2;
 pub(crate) mod wrapped;
 
 use super::method::{OaepHashes, WrapMethod};
-use super::transport::{TransportKeyMatch, recognize_transport_key};
 use crate::context::{Context, Run};
 use crate::key::attributes;
 use crate::key::import::options::{EncodingOption, ImportOptions, KeyPassword};
@@ -35,6 +34,7 @@ use strongroom_model::token::Handle;
 use strongroom_operations::import::{ImportError, ImportResult};
 use strongroom_operations::key::find::{self, find_unique_key};
 use strongroom_operations::key::state::date_days_from_now;
+use strongroom_operations::key::transport::{TransportKeyMatch, recognize_transport_key};
 use wrapped::{KeyTypeClass, WrappedKeyImport};
 
 /// Import keys that were generated elsewhere. `key import FILE` detects the file's format.

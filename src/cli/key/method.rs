@@ -63,9 +63,8 @@ pub(crate) fn build_not_allowed_error(error: Error, key: &str, other: &str, oper
              allows data operations such as encrypt. ({code})"
         )
         .hint(hint!(
-            "`strongroom key info {key}` shows its state and its usages. `strongroom key create NAME --for {operation}` makes \
-             a dedicated key.",
-            operation,
+            "`strongroom key info {key}` shows its state and its usages. `strongroom key create NAME --for wrap` makes \
+             a key that only wraps and unwraps.",
             key = argument(key)
         )),
         Code::KeyHandleInvalid if operation == "wrap" => failure!("{key} may not wrap {other}, which does not match its template. ({code})")

@@ -17,14 +17,12 @@ use strongroom_base::error::Code;
 use strongroom_base::format::hex;
 use strongroom_base::hint::hint;
 use strongroom_base::notices::{note_skipped, queue_notice};
-use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_crypto::pkcs8::{self, PublicKey};
 use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
 use strongroom_model::mechanism::{Key, rsa_weakness};
 use strongroom_model::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_TRANSPORT};
-use strongroom_model::object::{AttributeType, Object, Template, Value, text, transport};
-use strongroom_model::token::Handle;
+use strongroom_model::object::{Object, Template, Value, text, transport};
 use strongroom_operations::key::names::argument;
 use strongroom_operations::key::state::date_days_from_now;
 use strongroom_operations::key::template;
@@ -109,30 +107,6 @@ impl Run for TransportCommand {
             json!({ "label": label, "id": id, "end_date": last }),
         ))
     }
-}
-
-/// Whether a key comes from `key transport create`.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum TransportKeyMatch {
-    Marked,
-    /// It is a private key that only unwraps, and has an end date. So is a transport key of 0.6.0 or earlier, but also any other
-    /// unwrapping pair that was given a date or was rotated.
-    Perhaps,
-    No,
-}
-
-pub(super) fn recognize_transport_key(session: &Session, key: Handle) -> Result<TransportKeyMatch, Failure> {
-    const OTHER_USAGES: [AttributeType; 4] = [CKA_DECRYPT, CKA_SIGN, CKA_SIGN_RECOVER, CKA_DERIVE];
-    let kinds = [[CKA_CLASS, CKA_UNWRAP, CKA_END_DATE, CKA_STRONGROOM_TRANSPORT], OTHER_USAGES].concat();
-    let values = kinds.iter().copied().zip(session.attributes(key, &*kinds)?);
-    let key = Object::new(values.filter_map(|(kind, value)| Some((kind, value.ok()?))).collect());
-    let only_unwraps = key.flag(CKA_UNWRAP) && !OTHER_USAGES.into_iter().any(|usage| key.flag(usage));
-    let has_end = matches!(key.get(CKA_END_DATE), Some(Value::Date(Some(_))));
-    Ok(match key.class() == CKO_PRIVATE_KEY && only_unwraps && has_end {
-        true if transport::is_marked(&key) => TransportKeyMatch::Marked,
-        true => TransportKeyMatch::Perhaps,
-        false => TransportKeyMatch::No,
-    })
 }
 
 /// Generates a transport key, and returns the ID of its private key. A service that does not know the mark gets a key without it.

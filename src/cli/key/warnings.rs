@@ -1,6 +1,5 @@
 //! Warns when a command has exposed keys: by trusting a key, or by unwrapping with one. [`exposure::assess`] decides.
 
-use super::transport::{TransportKeyMatch, recognize_transport_key};
 use crate::output::{Failure, render_hint};
 use cryptoki_sys::*;
 use strongroom_base::error::printable;
@@ -12,6 +11,7 @@ use strongroom_model::object::{AttributeType, Value};
 use strongroom_model::token::Handle;
 use strongroom_operations::key::names::argument;
 use strongroom_operations::key::state::AttributeReader;
+use strongroom_operations::key::transport::{TransportKeyMatch, recognize_transport_key};
 
 /// If the attributes cannot be read, the key counts as one that the caller cannot see.
 fn assess(session: &Session, key: Handle) -> Exposure {

@@ -4,7 +4,6 @@ use super::import::find_unexpired_transport_key;
 use super::import::wrapped::{KeyTypeClass, WrappedKeyImport};
 use super::method::{OaepHashes, WrapMethod, build_not_allowed_error};
 use super::result::write_wrapped_key;
-use super::transport::{TransportKeyMatch, recognize_transport_key};
 use crate::context::{Context, Run};
 use crate::key::import::options::ImportOptions;
 use crate::output::{CommandResult, failure};
@@ -17,6 +16,7 @@ use strongroom_model::object::attribute::{CKA_STRONGROOM_SUSPENDED, Value};
 use strongroom_model::object::text;
 use strongroom_operations::key::find::{confirm_by_private_key, find_unique_key};
 use strongroom_operations::key::state::read_attribute;
+use strongroom_operations::key::transport::{TransportKeyMatch, recognize_transport_key};
 
 #[derive(clap::Args)]
 pub(crate) struct Wrap {

@@ -102,6 +102,10 @@ pub(super) fn derive_sp800_108_with_any_key_type(
     prf_key::sp800_108(call, kdf.prf, &mode, &fields, &lengths)
 }
 
+/// The three modes of SP 800-108.
+pub(crate) const SP800_108_MECHANISMS: [u64; 3] =
+    [CKM_SP800_108_COUNTER_KDF, CKM_SP800_108_FEEDBACK_KDF, CKM_SP800_108_DOUBLE_PIPELINE_KDF];
+
 /// The maximum number of PBKDF2 iterations that a remote client may request. The limit keeps the computation to a few
 /// seconds, because it is not cancelled if the client disconnects.
 const MAX_CLIENT_PBKDF2_ITERATIONS: u64 = 1 << 24;

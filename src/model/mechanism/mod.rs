@@ -54,6 +54,7 @@ mod triple_des;
 mod xcbc;
 
 pub use gcm::{GcmEncryption, GcmParams, gcm_output_length};
+pub(crate) use kdf::SP800_108_MECHANISMS;
 pub use key::Key;
 pub use message::{MessageParams, MessageParamsType};
 pub use nonces::build_zero_iv_error;

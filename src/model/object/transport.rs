@@ -4,8 +4,8 @@
 //! AES key that decrypts the second half.
 //!
 //! While it can unwrap, a wrapped file can be imported again with other attributes. So a key with CKA_STRONGROOM_TRANSPORT
-//! stops unwrapping after its end date, which can only move earlier, and its auditing stays on. Never infer that mark from other attributes: a rotated
-//! unwrapping key looks the same, and the keys that were wrapped for it would be lost.
+//! stops unwrapping after its end date, which can only move earlier, and its auditing stays on. Never infer that mark from other
+//! attributes: a rotated unwrapping key looks the same, and the keys that were wrapped for it would be lost.
 
 use super::attribute::CKA_STRONGROOM_TRANSPORT;
 use super::{AttributeEntry, Object, Value};
