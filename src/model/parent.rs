@@ -140,9 +140,7 @@ fn complete_levels(children: &[ChildUsage]) -> Result<Vec<ChildUsage>, &'static 
     if levels.iter().rev().skip(1).any(|usage| *usage != ChildUsage::Derive) {
         Err("--children has one usage for each level, and only keys that derive have a level below them")
     } else if levels.len() + usize::from(levels.ends_with(&[ChildUsage::Wrap])) > MAX_TEMPLATE_DEPTH {
-        Err(
-            "at most three levels can lie below one key, and keys that derive or wrap have a level below them",
-        )
+        Err("at most three levels can be below one key, and keys that derive or wrap have a level below them")
     } else {
         Ok(levels)
     }
@@ -198,14 +196,14 @@ fn unwrapping_pair(mechanism: u64) -> (Template, Template) {
 ///
 /// A wrapped key does not carry its usages. So the key wraps only keys that already compute on a caller's data with any
 /// mechanism, and unwraps only keys that guard no others. Fixing the usages of unwrapped keys alone would not do: a key that
-/// only derives would come back as one that signs, and so reveal its children.
+/// only derives would be unwrapped as one that signs, and so reveal its children.
 fn wrapping_constraints(children: &[ChildUsage]) -> Result<Template, &'static str> {
     let wrapped = match children {
         [] | [ChildUsage::Sign] => signing_keys(),
         [ChildUsage::Encrypt] => decrypting_aes_keys(),
         _ => {
             return Err(
-                "--children is sign or encrypt, because a key that wraps or derives would come back with other usages",
+                "--children is sign or encrypt, because a key that wraps or derives would be unwrapped with other usages",
             );
         }
     };

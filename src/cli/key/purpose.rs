@@ -85,12 +85,12 @@ impl RequestedParent {
     pub(super) fn add_to_output(&self, label: &str, output: Output) -> Output {
         let line: Hint = match (self.purpose, self.first_level) {
             (ParentPurpose::Wrap, Some(ChildUsage::Encrypt)) => {
-                "It wraps extractable AES keys that can decrypt. They come back non-extractable, and without the usages unwrap \
+                "It wraps extractable AES keys that can decrypt. Once unwrapped, they are non-extractable, and without the usages unwrap \
                  and derive."
                     .into()
             }
             (ParentPurpose::Wrap, _) => {
-                "It wraps extractable keys that can sign, as AES, HMAC and signing keys can by default. They come back \
+                "It wraps extractable keys that can sign, as AES, HMAC and signing keys can by default. Once unwrapped, they are \
                  non-extractable, and without the usages unwrap and derive."
                     .into()
             }

@@ -88,8 +88,9 @@ fn a_new_transport_key_logs_its_uses_and_ends_at_its_date_for_every_caller() {
             CKM_RSA_AES_KEY_WRAP,
             CK_RSA_AES_KEY_WRAP_PARAMS { ulAESKeyBits: 256, pOAEPParams: leak_copy(&[oaep_with_sha256()]) },
         );
-        let twin = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, CKK_EC), yes(CKA_EXTRACTABLE)];
-        module.unwrap(session, by, key, &wrapped, &twin).map(drop)
+        let extractable =
+            [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, CKK_EC), yes(CKA_EXTRACTABLE)];
+        module.unwrap(session, by, key, &wrapped, &extractable).map(drop)
     };
     let count_uses = || {
         let log =

@@ -24,7 +24,7 @@ const LEVELS: [&[ChildUsage]; 7] = [
     &[Derive, Derive, Sign],
 ];
 
-/// A parent to generate, and how many levels of keys lie below it.
+/// A parent to generate, and how many levels of keys are below it.
 struct SearchedParent {
     kind: KeyKind,
     attributes: Template,
@@ -167,7 +167,7 @@ fn the_commands_parents_protect_every_level_whatever_is_trusted() {
 fn assert_key_info_is_sound(finished: &FinishedSearch) {
     let (mut disclosed, mut confined, mut protecting) = (0, 0, 0);
     for (value, secret) in finished.search.secrets.iter().enumerate() {
-        // The test itself has told the attacker one trusted key.
+        // The test itself has disclosed one trusted key.
         if secret.disclosure == Some(Disclosure::BruteForce) {
             continue;
         }
@@ -176,7 +176,7 @@ fn assert_key_info_is_sound(finished: &FinishedSearch) {
             confined += usize::from(exposure.exits.is_empty());
             assert!(
                 secret.disclosure.is_none() || !exposure.exits.is_empty(),
-                "{description} is said not to leave"
+                "{description} can leave, but has no exit"
             );
         }
         let ValueOrigin::Generated(shape) = secret.source else { continue };
@@ -186,7 +186,7 @@ fn assert_key_info_is_sound(finished: &FinishedSearch) {
             assert_eq!(
                 finished.find_attack_below(value),
                 None,
-                "{} is said to protect its children",
+                "{} does not protect its children",
                 shape.describe()
             );
         }
@@ -245,7 +245,7 @@ fn each_constraint_of_a_parent_prevents_an_attack() {
 /// `docs/security/key-rules.md` says so. The attack under `keys_as_data` needs a cipher's mathematics, which the search lacks.
 #[test]
 #[ignore = "a search for each switch: ci/test slow-unit"]
-fn only_joined_keys_reveals_a_key_that_is_said_not_to_leave() {
+fn only_joined_keys_reveals_a_key_without_exits() {
     let two = |one, other| AllowedSwitches::default().with_switch(one).with_switch(other);
     let alone = AllowSwitch::ALL.iter().map(|switch| two(*switch, *switch));
     let oracle_tde = two(AllowSwitch::WrapAndDecrypt, AllowSwitch::Loosening)
