@@ -72,9 +72,9 @@ pub(crate) struct KeyDetails {
     allowed_mechanisms: String,
     check_value: String,
     #[serde(flatten)]
-    recipe: Option<RecipeDetails>,
-    #[serde(flatten)]
     exposure: ExposureDetails,
+    #[serde(flatten)]
+    recipe: Option<RecipeDetails>,
     #[serde(flatten)]
     closed: Option<ClosedKeyDetails>,
     /// The URI by which programs name the key (RFC 7512).
@@ -110,6 +110,8 @@ impl RecipeDetails {
 /// How the key can leave the token, and which others it exposes.
 #[derive(Serialize)]
 struct ExposureDetails {
+    /// Only for JSON, because `leaves_token` says the same in words.
+    #[serde(skip)]
     exits: Vec<&'static str>,
     leaves_token: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -119,9 +121,6 @@ struct ExposureDetails {
     #[serde(skip_serializing_if = "Option::is_none")]
     if_trusted: Option<String>,
 }
-
-/// The terminal omits these fields, because the sentences of [`ExposureDetails`] say the same.
-const FIELDS_ONLY_IN_JSON: [&str; 4] = ["meets_recipe", "recipe_needs", "recipe_note", "exits"];
 
 impl ExposureDetails {
     fn new(reader: &DescribedKey<'_>, id: &str) -> ExposureDetails {
@@ -314,8 +313,10 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
         let openings = describe_openings(openings.as_ref());
         closed = Some(ClosedKeyDetails { approvers: approvers.describe_each(), public_key_sha256, openings });
     }
-    let details = Output::record(KeyDetails {
-        exposure: ExposureDetails::new(&reader, &row.id),
+    let exposure = ExposureDetails::new(&reader, &row.id);
+    let exits = json!(exposure.exits);
+    let shown = Output::record(KeyDetails {
+        exposure,
         row,
         recipe: reader
             .number(CKA_STRONGROOM_RECIPE_UNMET)
@@ -348,11 +349,7 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
         check_value: reader.format_attribute(CKA_CHECK_VALUE),
         uri: build_pkcs11_uri(&reader)?,
     });
-    let mut shown = details.data().clone();
-    if let Some(fields) = shown.as_object_mut() {
-        fields.retain(|name, _| !FIELDS_ONLY_IN_JSON.contains(&name.as_str()));
-    }
-    let output = details.shown_as(Output::record(shown));
+    let output = Output::record(shown.data()).with("exits", exits).shown_as(shown);
     Ok(match approvers {
         // JSON has names and fingerprints in separate fields, as for `key create`.
         Some(approvers) => {

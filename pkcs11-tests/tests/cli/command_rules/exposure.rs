@@ -137,7 +137,7 @@ fn key_info_names_each_way_out_and_doctor_is_silent_on_defaults() {
         assert_eq!(sandbox.json(&format!("key info {key}"))["exits"], exits, "{key}");
     }
     let text = sandbox.output("strongroom key info pair");
-    assert!(text.contains("It cannot") && text.contains("--for agree") && !text.contains("recipe"), "{text}");
+    assert!(text.contains("It cannot") && text.contains("--for agree") && !text.contains("exits"), "{text}");
     assert_eq!(doctor_on_keys(&sandbox), "");
 }
 
