@@ -255,17 +255,19 @@ impl Store {
         let record = select_record_with_row_id(connection, kind, id)?;
         let mut digest = self.verified_digest(connection)?;
         let bucket = digest::check_bucket(connection, &digest, id)?;
+        // The record comes before its neighbours, so that the error names it whatever this process has proved earlier.
+        match &record {
+            Some((record, element, _)) => {
+                bucket.check_contains(id, element)?;
+                digest::verify_record_hmac(connection, &self.keys, record, element)?;
+            }
+            None => digest::check_record_is_absent(connection, kind, id)?,
+        }
         if check == BucketCheck::AllRecords {
             let found = record.as_ref().map(|(_, element, _)| &element[..]);
             digest.prove_current(connection, &self.keys, (kind, id), found, &[])?;
         }
-        let Some((record, element, row)) = record else {
-            digest::check_record_is_absent(connection, kind, id)?;
-            return Ok(None);
-        };
-        bucket.check_contains(id, &element)?;
-        digest::verify_record_hmac(connection, &self.keys, &record, &element)?;
-        Ok(Some((record, row)))
+        Ok(record.map(|(record, _, row)| (record, row)))
     }
 
     /// Returns the state digest that the read transaction on `connection` sees.
