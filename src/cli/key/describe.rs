@@ -110,9 +110,6 @@ impl RecipeDetails {
 /// How the key can leave the token, and which others it exposes.
 #[derive(Serialize)]
 struct ExposureDetails {
-    /// Only for JSON, because `leaves_token` says the same in words.
-    #[serde(skip)]
-    exits: Vec<&'static str>,
     leaves_token: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     as_parent: Option<String>,
@@ -123,12 +120,10 @@ struct ExposureDetails {
 }
 
 impl ExposureDetails {
-    fn new(reader: &DescribedKey<'_>, id: &str) -> ExposureDetails {
-        let exposure = exposure::assess(|kind| reader.value(kind));
+    fn new(exposure: &exposure::Exposure, reader: &DescribedKey<'_>, id: &str) -> ExposureDetails {
         let concerns_trust = [CKA_WRAP, CKA_TRUSTED].into_iter().any(|kind| reader.flag(kind) == Some(true));
         let risks = Some(&exposure.trust_risks).filter(|_| concerns_trust);
         ExposureDetails {
-            exits: exposure.exits.iter().map(|exit| exit.name()).collect(),
             leaves_token: exposure.describe_exits(),
             as_parent: exposure.children.map(|children| render_hint(children.description())),
             fit_to_be_trusted: risks.map(Vec::is_empty),
@@ -313,10 +308,11 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
         let openings = describe_openings(openings.as_ref());
         closed = Some(ClosedKeyDetails { approvers: approvers.describe_each(), public_key_sha256, openings });
     }
-    let exposure = ExposureDetails::new(&reader, &row.id);
-    let exits = json!(exposure.exits);
+    let exposure = exposure::assess(|kind| reader.value(kind));
+    // These are only in JSON, because `leaves_token` says the same in words.
+    let exits: Vec<_> = exposure.exits.iter().map(|exit| exit.name()).collect();
     let shown = Output::record(KeyDetails {
-        exposure,
+        exposure: ExposureDetails::new(&exposure, &reader, &row.id),
         row,
         recipe: reader
             .number(CKA_STRONGROOM_RECIPE_UNMET)
@@ -349,7 +345,7 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
         check_value: reader.format_attribute(CKA_CHECK_VALUE),
         uri: build_pkcs11_uri(&reader)?,
     });
-    let output = Output::record(shown.data()).with("exits", exits).shown_as(shown);
+    let output = Output::record(shown.data()).with("exits", json!(exits)).shown_as(shown);
     Ok(match approvers {
         // JSON has names and fingerprints in separate fields, as for `key create`.
         Some(approvers) => {

@@ -439,7 +439,8 @@ impl Run for ImportCommand {
             ImportCommand::Wrapped { file, transport, key_type_class, hashes, delete_transport, placing } => {
                 let blob = read::file(file)?;
                 let session = context.user_session()?;
-                let unwrapping = find_unexpired_transport_key(&session, transport)?;
+                let unwrapping = find_unique_key(&session, transport, &[CKO_PRIVATE_KEY])?;
+                require_unexpired(&session, unwrapping, transport)?;
                 if *delete_transport {
                     require_transport_key(&session, unwrapping, transport)?;
                 }
@@ -459,9 +460,8 @@ impl Run for ImportCommand {
     }
 }
 
-/// Finds the private transport key. Fails if it has expired.
-pub(crate) fn find_unexpired_transport_key(session: &Session, name: &str) -> Result<Handle, Failure> {
-    let key = find_unique_key(session, name, &[CKO_PRIVATE_KEY])?;
+/// Fails if the transport key, which the user has called `name`, has expired.
+pub(super) fn require_unexpired(session: &Session, key: Handle, name: &str) -> Result<(), Failure> {
     let values = session.attributes(key, [CKA_END_DATE])?;
     match values.first() {
         Some(Ok(Value::Date(Some(last)))) if *last < date_days_from_now(0) => {
@@ -471,7 +471,7 @@ pub(crate) fn find_unexpired_transport_key(session: &Session, name: &str) -> Res
                  the key again.",
             ))
         }
-        _ => Ok(key),
+        _ => Ok(()),
     }
 }
 

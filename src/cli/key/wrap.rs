@@ -1,6 +1,6 @@
 //! `key wrap` and `key unwrap`, with the same wrapping methods as the CloudHSM CLI.
 
-use super::import::find_unexpired_transport_key;
+use super::import::require_unexpired;
 use super::import::wrapped::{KeyTypeClass, WrappedKeyImport};
 use super::method::{OaepHashes, WrapMethod, build_not_allowed_error};
 use super::result::write_wrapped_key;
@@ -108,7 +108,7 @@ impl Run for Unwrap {
         let session = context.user_session()?;
         let unwrapping = find_unique_key(&session, &self.unwrapping, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
         if recognize_transport_key(&session, unwrapping)? == TransportKeyMatch::Marked {
-            find_unexpired_transport_key(&session, &self.unwrapping)?;
+            require_unexpired(&session, unwrapping, &self.unwrapping)?;
         }
         let label = read::default_label_from_path(&self.path);
         let (method, kind, hashes, placing) = (self.method, self.key_type_class, &self.hashes, &self.placing);

@@ -240,11 +240,12 @@ impl Token {
         kinds: &[AttributeType],
     ) -> Result<Vec<Result<Value>>> {
         let mut values = self.attributes(access, handle, kinds)?;
-        for computed in exposure::COMPUTED_ATTRIBUTES {
-            if let Some(position) = kinds.iter().position(|kind| *kind == computed) {
-                let value =
-                    exposure::compute_attribute(&self.resolve_to_describe(access, handle)?.1, computed);
-                values[position] = value.ok_or(Error::AttributeTypeInvalid);
+        if kinds.iter().any(|kind| exposure::COMPUTED_ATTRIBUTES.contains(kind)) {
+            let (_, object) = self.resolve_to_describe(access, handle)?;
+            for (value, kind) in values.iter_mut().zip(kinds) {
+                if exposure::COMPUTED_ATTRIBUTES.contains(kind) {
+                    *value = exposure::compute_attribute(&object, *kind).ok_or(Error::AttributeTypeInvalid);
+                }
             }
         }
         Ok(values)
