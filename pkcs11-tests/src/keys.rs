@@ -78,6 +78,25 @@ impl Module {
         Ok(object)
     }
 
+    pub fn copy(
+        &self,
+        session: CK_SESSION_HANDLE,
+        object: CK_OBJECT_HANDLE,
+        changes: &[Attribute],
+    ) -> Result<CK_OBJECT_HANDLE> {
+        let (mut list, mut copy) = (template(changes), 0);
+        check(call!(
+            self,
+            C_CopyObject,
+            session,
+            object,
+            list.as_mut_ptr(),
+            list.len() as CK_ULONG,
+            &mut copy
+        ))?;
+        Ok(copy)
+    }
+
     pub fn generate(
         &self,
         session: CK_SESSION_HANDLE,

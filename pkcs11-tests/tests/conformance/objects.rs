@@ -182,20 +182,7 @@ fn objects_are_found_changed_copied_and_destroyed() {
     set(note, &[bytes(CKA_LABEL, b"renamed")]).expect("rename");
     assert_eq!(module.find(session, &[bytes(CKA_LABEL, b"renamed")]), Ok(vec![note]));
     assert_eq!(set(note, &[no(CKA_TOKEN)]), Err(CKR_ATTRIBUTE_READ_ONLY));
-    let copy = |object, attributes: &[_]| {
-        let (mut list, mut new) = (template(attributes), 0);
-        check(call!(
-            module,
-            C_CopyObject,
-            session,
-            object,
-            list.as_mut_ptr(),
-            list.len() as CK_ULONG,
-            &mut new
-        ))
-        .map(|()| new)
-    };
-    let duplicate = copy(note, &[no(CKA_TOKEN)]).expect("a session copy");
+    let duplicate = module.copy(session, note, &[no(CKA_TOKEN)]).expect("a session copy");
     assert_ne!(
         module.attribute(session, duplicate, CKA_UNIQUE_ID),
         module.attribute(session, note, CKA_UNIQUE_ID)
@@ -219,7 +206,7 @@ fn objects_are_found_changed_copied_and_destroyed() {
         let object = module.create(session, &attributes).expect("fixed object");
         let code = match fixed {
             CKA_MODIFIABLE => set(object, &[bytes(CKA_LABEL, b"x")]),
-            CKA_COPYABLE => copy(object, &[]).map(drop),
+            CKA_COPYABLE => module.copy(session, object, &[]).map(drop),
             _ => module.destroy(session, object),
         };
         assert_eq!(code, Err(CKR_ACTION_PROHIBITED), "{fixed:#x}");

@@ -14,7 +14,7 @@ mod templates;
 mod wrapping;
 
 use cryptoki_sys::*;
-use pkcs11_tests::keys::{Attribute, KeyPairHandles, bytes, number, set, template, yes};
+use pkcs11_tests::keys::{Attribute, KeyPairHandles, bytes, number, set, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{ALLOW_SWITCHES, Module, NARROW_SWITCHES, PIN, RW, Result, SO_PIN, call, check};
 use std::path::PathBuf;
@@ -179,11 +179,7 @@ impl AttackSession {
     }
 
     fn copy(&self, key: CK_OBJECT_HANDLE, attributes: &[Attribute]) -> Result<CK_OBJECT_HANDLE> {
-        let (mut list, mut copy) = (template(attributes), 0);
-        let count = list.len() as CK_ULONG;
-        let (module, session) = (self.module, self.session);
-        check(call!(module, C_CopyObject, session, key, list.as_mut_ptr(), count, &mut copy))?;
-        Ok(copy)
+        self.module.copy(self.session, key, attributes)
     }
 
     fn attribute(&self, key: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Result<Vec<u8>> {

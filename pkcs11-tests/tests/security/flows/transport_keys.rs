@@ -4,9 +4,9 @@ use super::{Program, secret_key};
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{RunCommand, run_expecting_failure, run_for_json, strongroom, words};
 use pkcs11_tests::derivation::leak_copy;
-use pkcs11_tests::keys::{Attribute, bytes, no, number, set, template, yes};
+use pkcs11_tests::keys::{Attribute, bytes, no, number, set, yes};
 use pkcs11_tests::params::with;
-use pkcs11_tests::{Result, call, check, fixture};
+use pkcs11_tests::{Result, fixture};
 use std::process::Command;
 
 const CKA_STRONGROOM_AUDIT_USE: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0001;
@@ -101,19 +101,7 @@ fn a_new_transport_key_logs_its_uses_and_ends_at_its_date_for_every_caller() {
     assert_eq!(unwrap(key), Ok(()));
     assert_eq!(count_uses(), before + 1);
 
-    let copy = |changes: &[Attribute]| {
-        let (mut changes, mut copy) = (template(changes), 0);
-        check(call!(
-            module,
-            C_CopyObject,
-            session,
-            key,
-            changes.as_mut_ptr(),
-            changes.len() as CK_ULONG,
-            &mut copy
-        ))
-        .map(|()| copy)
-    };
+    let copy = |changes: &[Attribute]| module.copy(session, key, changes);
     let session_copy = copy(&[no(CKA_TOKEN)]).expect("a copy");
     run("key set-validity ending --from 2020-01-01 --until 2020-01-02");
     for key in [key, session_copy] {
@@ -162,8 +150,7 @@ fn doctor_names_each_earlier_transport_key_until_its_advice_is_followed() {
     program.unwrap_first_half(key, &import_through("earlier")).expect("OAEP, as in 0.5.0");
 
     let changes = [bytes(CKA_LABEL, b"copy"), bytes(CKA_START_DATE, b"")];
-    let (mut changes, mut copy) = (template(&changes), 0);
-    assert_eq!(call!(module, C_CopyObject, session, key, changes.as_mut_ptr(), 2, &mut copy), CKR_OK);
+    let copy = module.copy(session, key, &changes).expect("a copy");
     run(&["key", "rotate", "earlier", "--retire-now"]);
     let successor = program.find_private_key("earlier");
     let ids = [key, copy, successor]
