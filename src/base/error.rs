@@ -35,6 +35,10 @@ pub enum Cause {
     UnopenedFile,
     /// The key rules refuse an RSA key as weak.
     WeakRsaKey,
+    /// A record in this host's token file is damaged. Another host may have it intact.
+    DamagedRecord,
+    /// SQLite's pages are damaged in this host's token file, or a row on which all records depend.
+    DamagedFile,
 }
 
 impl Cause {
@@ -127,6 +131,10 @@ impl Error {
 
     pub fn is(&self, cause: Cause) -> bool {
         self.kind.cause_number() == cause.number()
+    }
+
+    pub fn is_damage(&self) -> bool {
+        self.is(Cause::DamagedRecord) || self.is(Cause::DamagedFile)
     }
 
     /// The reasons, oldest first.

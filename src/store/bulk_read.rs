@@ -1,18 +1,16 @@
 //! Bulk reads of records. Each record gets the same integrity checks as in a single read of an object, but checks that
 //! records have in common run only once.
 //!
-//! A single read verifies the record's whole bucket of the state digest. With 100,000 records, a bucket holds 24.
-//! Repeating that for each record would make the cost of a listing grow faster than the number of records.
-//!
 //! Outlines are the exception. They hold an object's header and index entries, and are not verified against the state
 //! digest. They suit statistics, and must not decide about access.
 
+use super::bucket_proof::{BucketProof, RowElements};
 use super::connection::{query_ids, sql_error};
+use super::digest::bucket_number_of;
 use super::export::{read_search_terms, read_wrapped_keys};
 use super::search::select_record_with_row_id;
-use super::verified_digest::VerifiedDigest;
 use super::{
-    HEADER_COLUMNS, Id, ReadRecords, RecordHeader, RecordKind, RecordRow, RowId, Store, digest,
+    BucketCheck, HEADER_COLUMNS, Id, ReadRecords, RecordHeader, RecordKind, RecordRow, RowId, Store,
     read_header_from_row,
 };
 use rusqlite::{Connection, params};
@@ -34,51 +32,56 @@ impl Store {
         mut ids: Vec<Id>,
         visit: &mut dyn FnMut(Id, LoadResult) -> Result<()>,
     ) -> Result<()> {
-        ids.sort_unstable_by_key(|id| (digest::bucket_number_of(*id), id.0));
-        let mut checked = None;
+        ids.sort_unstable_by_key(|id| (bucket_number_of(*id), id.0));
         for chunk in ids.chunks(RECORDS_PER_TRANSACTION) {
             // Collect the rows first, and call `visit` only after the read transaction ends, because `visit` may read
             // the token file itself.
             let rows = self.read(|connection| {
-                let digest = self.verified_digest(connection)?;
-                // Discard the cached integrity check of the last digest bucket, because other connections may have
-                // changed it since the previous transaction.
-                checked = None;
-                let row =
-                    |id: &Id| self.load_with_cached_bucket(connection, &digest, kind, *id, &mut checked);
-                Ok(chunk.iter().map(row).collect::<Vec<_>>())
+                let mut digest = self.verified_digest(connection)?;
+                let mut rows = Vec::new();
+                for ids in chunk.chunk_by(|one, next| bucket_number_of(*one) == bucket_number_of(*next)) {
+                    let proof = digest.prove(
+                        connection,
+                        &self.keys,
+                        bucket_number_of(ids[0]),
+                        BucketCheck::StoredElements,
+                    );
+                    let load = |id: &Id| {
+                        self.load_with_proof(connection, proof.as_ref().map_err(Error::clone)?, kind, *id)
+                    };
+                    rows.extend(
+                        ids.iter().map(|id| load(id).inspect_err(|error| self.keys.damage.note_error(error))),
+                    );
+                }
+                Ok(rows)
             })?;
             chunk.iter().zip(rows).try_for_each(|(id, row)| visit(*id, row))?;
         }
         Ok(())
     }
 
-    /// Loads one record and verifies its integrity. Records are verified in groups (digest buckets), and `checked`
-    /// caches the result for the most recent bucket.
-    fn load_with_cached_bucket(
+    fn load_with_proof(
         &self,
         connection: &Connection,
-        digest: &VerifiedDigest,
+        proof: &BucketProof,
         kind: RecordKind,
         id: Id,
-        checked: &mut Option<(u16, Result<digest::VerifiedBucket>)>,
     ) -> LoadResult {
-        let number = digest::bucket_number_of(id);
-        checked.take_if(|(last, _)| *last != number);
-        let (_, bucket) =
-            checked.get_or_insert_with(|| (number, digest::check_bucket(connection, digest, id)));
-        let bucket = bucket.as_ref().map_err(Error::clone)?;
-        let Some((record, element, row_id)) = select_record_with_row_id(connection, kind, id)? else {
-            digest::check_record_is_absent(connection, kind, id)?;
-            return Ok(None);
+        let Some((record, stored, row_id)) = select_record_with_row_id(connection, kind, id)? else {
+            return proof.check(connection, &self.keys, Some(kind), id, None).map(|()| None);
         };
-        bucket.check_contains(id, &element)?;
         let row = RecordRow {
             keys: read_wrapped_keys(connection, id)?,
             terms: read_search_terms(connection, id)?,
             record,
         };
-        digest::verify_loaded_row_hmac(&self.keys, &row, &element)?;
+        proof.check(
+            connection,
+            &self.keys,
+            Some(kind),
+            id,
+            Some(RowElements::of_row(&self.keys, &row, stored)?),
+        )?;
         Ok(Some((row, row_id)))
     }
 

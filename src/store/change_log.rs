@@ -57,8 +57,11 @@ pub(crate) fn change_set(connection: &Connection, keys: &StoreKeys, since: u64) 
         connection.prepare_cached("SELECT kind, id FROM changes WHERE seq > ?").map_err(sql_error)?;
     let mut rows = statement.query([since as i64]).map_err(sql_error)?;
     while let Some(row) = rows.next().map_err(sql_error)? {
-        let kind = RecordKind::from_row(row.get(0).map_err(sql_error)?)?;
-        change_set.records.push((kind, row.get(1).map(Id).map_err(sql_error)?));
+        match (row.get(0).map(RecordKind::from_row), row.get(1)) {
+            (Ok(Ok(kind)), Ok(id)) => change_set.records.push((kind, Id(id))),
+            // A damaged entry may have been about any record.
+            _ => change_set.reset = true,
+        }
     }
     Ok(change_set)
 }

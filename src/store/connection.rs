@@ -70,6 +70,10 @@ pub(crate) fn sql_error(error: rusqlite::Error) -> Error {
         Some(ErrorCode::OutOfMemory) => Error::HostMemory,
         Some(ErrorCode::CannotOpen) => Error::DeviceError.with_cause(Cause::UnopenedFile),
         Some(ErrorCode::DatabaseBusy) => Error::FunctionFailed.with_cause(Cause::Busy),
+        Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
+            Error::DeviceError.with_cause(Cause::DamagedFile)
+        }
+        None if is_unexpected_value(&error) => Error::DeviceError.with_cause(Cause::DamagedFile),
         // This error means that there is no disk space for the WAL index.
         _ if error.sqlite_error().is_some_and(|e| e.extended_code == SQLITE_IOERR_SHMSIZE) => {
             Error::DeviceMemory
@@ -80,6 +84,12 @@ pub(crate) fn sql_error(error: rusqlite::Error) -> Error {
         Code::DeviceMemory => mapped.because("token file: the disk is full"),
         _ => mapped.because(format_args!("token file: {error}")),
     }
+}
+
+/// Returns whether a column holds a value that no release writes there.
+fn is_unexpected_value(error: &rusqlite::Error) -> bool {
+    use rusqlite::Error::{FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType};
+    matches!(error, FromSqlConversionFailure(..) | IntegralValueOutOfRange(..) | InvalidColumnType(..))
 }
 
 /// Returns whether a read failed only because SQLite cannot create the WAL or WAL index, for lack of space or

@@ -188,6 +188,11 @@ impl Connector {
     }
 
     /// The file's path with symlinks resolved. SQLite's sidecar files and the [`DiskReserve`] are next to it.
+    /// The path as it is configured, next to which the token's other files are.
+    pub(crate) fn configured_path(&self) -> &Path {
+        &self.config.path
+    }
+
     pub(crate) fn resolved_path(&self) -> &Path {
         &self.resolved_path
     }

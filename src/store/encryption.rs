@@ -8,6 +8,7 @@
 
 use super::account_generation::AccountGeneration;
 use super::key_ring::{CachedRing, KeyRing};
+use super::known_damage::DamageRecorder;
 use super::verified_digest::VerifiedDigest;
 use super::{BodyKey, Id, IndexTerm, Record, RecordHeader, restored};
 use std::sync::Mutex;
@@ -34,6 +35,8 @@ pub struct StoreKeys {
     index: KeyedHmac,
     pub digest: KeyedHmac,
     pub state: KeyedHmac,
+    pub(super) list: KeyedHmac,
+    pub(super) damage: DamageRecorder,
     pub(super) account_generation: AccountGeneration,
     /// The state digest as readers see it, and as the writer does, who is ahead of them until it commits. Whoever takes
     /// both locks takes the writer's first.
@@ -55,6 +58,8 @@ impl StoreKeys {
             index: KeyedHmac::new(&subkey(b"strongroom blind index")),
             digest: KeyedHmac::new(&subkey(b"strongroom state digest")),
             state: KeyedHmac::new(&subkey(b"strongroom state header")),
+            list: KeyedHmac::new(&subkey(b"strongroom bucket lists")),
+            damage: DamageRecorder::default(),
             account_generation: AccountGeneration::default(),
             reader_digest: Mutex::default(),
             writer_digest: Mutex::default(),

@@ -4,6 +4,7 @@
 //! [`TokenIdentity`] holds the token's secrets in plaintext, so the caller must encrypt it before storing it.
 //! [`ExportVerifier`] verifies exported rows as strictly as the store verifies its file.
 
+use super::bucket_proof::report_altered_record;
 use super::connection::{self, sql_error};
 use super::digest::{self, DigestSum, StateRow};
 use super::encryption::{self, StoreKeys};
@@ -208,7 +209,7 @@ impl Store {
             };
             let stored = row.get(8).map_err(sql_error)?;
             if digest::compute_row_element(&self.keys, &record_row)? != stored {
-                return Err(digest::build_altered_record_error(id));
+                return Err(report_altered_record(&self.keys, id));
             }
             visit(record_row)?;
         }

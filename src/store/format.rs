@@ -25,7 +25,7 @@ pub const FORMAT_MARKER_ID: Id = Id(*b"strongroom fmt 5");
 
 /// The tables that are emptied when a token is reinitialised.
 pub(crate) const TABLES_CLEARED_ON_INIT: &[&str] =
-    &["records", "keys", "terms", "digest", "changes", "audit", "meta", "outbox", "overruled"];
+    &["records", "keys", "terms", "digest", "lists", "changes", "audit", "meta", "outbox", "overruled"];
 
 /// Older builds check the format version only when they open a file. This trigger stops those that have it open already,
 /// because each of their transactions replaces the `state` row. This build does not run triggers.
@@ -56,6 +56,12 @@ CREATE TABLE overruled (number INTEGER PRIMARY KEY AUTOINCREMENT, id BLOB NOT NU
     version INTEGER NOT NULL) STRICT;
 ";
 
+/// Adds the table of the buckets' lists, which a file of a release before 0.7.0 lacks. Those releases ignore it.
+pub(super) fn create_list_table(connection: &Connection) -> Result<()> {
+    let create = "CREATE TABLE IF NOT EXISTS lists (bucket INTEGER PRIMARY KEY, list BLOB NOT NULL) STRICT";
+    connection.execute_batch(create).map_err(sql_error)
+}
+
 /// Creates the tables of a new file.
 pub(crate) fn create_schema(connection: &Connection) -> Result<()> {
     disable_triggers(connection)?;
@@ -72,7 +78,9 @@ fn write_version(connection: &Connection, version: i64) -> Result<()> {
     connection.pragma_update(None, "user_version", version).map_err(sql_error)
 }
 
+/// Foreign keys count as triggers: one that somebody added to the file could delete rows just before they are authenticated.
 fn disable_triggers(connection: &Connection) -> Result<()> {
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false).map_err(sql_error)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).map(drop).map_err(sql_error)
 }
 

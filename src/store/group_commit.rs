@@ -212,10 +212,10 @@ impl Store {
             change::run_in_transaction(connection, &self.keys, f).map(|((), effects)| effects)
         };
         let changed = match commit {
-            CommitMode::Durable => self.write_grouped(f)?,
-            CommitMode::Ordered => self.write_unsynced(f)?,
+            CommitMode::Durable => self.write_grouped(f),
+            CommitMode::Ordered => self.write_unsynced(f),
         };
-        Ok(changed.effects)
+        Ok(changed.inspect_err(|error| self.keys.damage.note_error(error))?.effects)
     }
 
     /// Takes the write connection. Only a durable write can share its holder's commit.

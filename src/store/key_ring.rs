@@ -16,7 +16,7 @@ use super::{Id, ReadRecords, Record, RecordHeader, RecordKind, Store, WriteTrans
 use rusqlite::{Connection, params};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_crypto::{Secret, derive};
 
 const KEY_RING_ROW_NAME: &str = "ring";
@@ -167,6 +167,11 @@ impl StoreKeys {
         Ok(())
     }
 
+    pub(super) fn read_ring(&self, connection: &Connection) -> Result<KeyRing> {
+        let row = read_meta(connection, KEY_RING_ROW_NAME)?.unwrap_or_default();
+        decrypt_ring_row(self.token, &self.file, &row).ok_or_else(build_tampered_ring_error)
+    }
+
     pub(super) fn save_ring(&self, connection: &Connection, ring: &KeyRing) -> Result<()> {
         let (key, associated) = (derive_ring_row_key(self.token, &self.file), build_ring_row_aad(self.token));
         let row = encryption::encrypt_bytes(&key, &associated, &ring.encode())?;
@@ -204,12 +209,14 @@ const OLD_EPOCH_SQL_CONDITION: &str = "epoch < ?1 AND (kind IN (1, 2) OR kind = 
 
 /// The position of a re-encryption scan over the records. A scan starts at the default value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReencryptCursor(i64);
+pub struct ReencryptCursor {
+    row: i64,
+    pub has_changed_records: bool,
+}
 
 impl WriteTransaction<'_> {
     pub fn ring(&self) -> Result<KeyRing> {
-        let row = read_meta(self.connection, KEY_RING_ROW_NAME)?.unwrap_or_default();
-        decrypt_ring_row(self.keys.token, &self.keys.file, &row).ok_or_else(build_tampered_ring_error)
+        self.keys.read_ring(self.connection)
     }
 
     /// Returns the number of the current epoch (generation of cluster keys).
@@ -239,18 +246,25 @@ impl WriteTransaction<'_> {
         self.keys.refresh(self.connection)
     }
 
-    /// Re-encrypts up to `limit` records under the current cluster key, starting at `from`. Returns the cursor for the
-    /// next batch, or `None` when no records are left. Content and version are unchanged, and all hosts produce
-    /// identical bytes.
+    /// Re-encrypts up to `limit` records under the current cluster key, starting at `from`, and skips damaged ones.
+    /// Returns `None` when no records are left. Content and version are unchanged, and all hosts produce identical bytes.
     pub fn reencrypt_batch(
         &mut self,
         from: ReencryptCursor,
         limit: usize,
     ) -> Result<Option<ReencryptCursor>> {
         let current_epoch = self.keys.ring().current_epoch();
-        let found = records_needing_reencryption(self.connection, from, current_epoch, limit)?;
-        found.iter().try_for_each(|(_, kind, id)| self.reencrypt_record(*kind, *id))?;
-        Ok(found.last().map(|(row, ..)| ReencryptCursor(*row)))
+        let mut cursor = None;
+        let mut has_changed_records = from.has_changed_records;
+        for (row, kind, id) in records_needing_reencryption(self.connection, from, current_epoch, limit)? {
+            match self.reencrypt_record(kind, id) {
+                Ok(()) => has_changed_records = true,
+                Err(error) if error.is(Cause::DamagedRecord) => {}
+                Err(error) => return Err(error),
+            }
+            cursor = Some(ReencryptCursor { row, has_changed_records });
+        }
+        Ok(cursor)
     }
 
     /// Re-encrypts one record under the current cluster key, if it still uses an older one.
@@ -299,7 +313,7 @@ fn records_needing_reencryption(
         "SELECT rowid, kind, id FROM records WHERE rowid > ?2 AND {OLD_EPOCH_SQL_CONDITION} ORDER BY rowid LIMIT ?3"
     );
     let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
-    let mut rows = statement.query(params![current_epoch, from.0, limit as i64]).map_err(sql_error)?;
+    let mut rows = statement.query(params![current_epoch, from.row, limit as i64]).map_err(sql_error)?;
     let mut found = Vec::new();
     while let Some(row) = rows.next().map_err(sql_error)? {
         let kind = RecordKind::from_row(row.get(1).map_err(sql_error)?)?;
@@ -317,7 +331,16 @@ impl Store {
 
     /// Encrypts a body for a record that is not in the file yet.
     pub fn encrypt_body(&self, header: &RecordHeader, plain: &[u8]) -> Result<Vec<u8>> {
-        encryption::encrypt_record(&self.keys, header, super::BodyKey::Seal, plain)
+        self.encrypt_body_with(header, super::BodyKey::Seal, plain)
+    }
+
+    pub fn encrypt_body_with(
+        &self,
+        header: &RecordHeader,
+        key: super::BodyKey<'_>,
+        plain: &[u8],
+    ) -> Result<Vec<u8>> {
+        encryption::encrypt_record(&self.keys, header, key, plain)
     }
 
     /// Reloads the key ring from the file.

@@ -14,6 +14,9 @@ mod account_generation;
 mod acl;
 mod audit_table;
 mod auditor_records;
+mod bucket_check;
+mod bucket_list;
+mod bucket_proof;
 mod bulk_read;
 mod busy;
 mod change;
@@ -21,7 +24,6 @@ mod change_log;
 mod checkpoints;
 mod connection;
 mod connector;
-mod damaged_objects;
 mod digest;
 mod digest_snapshot;
 mod earlier_rows;
@@ -36,12 +38,14 @@ mod hard_links;
 mod inspection;
 mod key_ring;
 mod key_slot;
+mod known_damage;
 mod leftover_wal;
 pub mod library_claim;
 mod lineage;
 mod location;
 pub mod merge;
 mod new_file;
+mod open_buckets;
 mod opening;
 mod outbox;
 mod preview;
@@ -51,6 +55,7 @@ mod read_records;
 mod reader;
 mod record;
 mod record_size;
+mod repair;
 mod replica;
 mod reserve;
 mod restored;
@@ -72,6 +77,8 @@ pub use crate::bulk_read::{IndexEntry, ObjectOutline};
 pub use acl::copy_acl;
 pub use audit_table::AuditLine;
 pub use auditor_records::AUDITOR_OWNER;
+pub use bucket_check::{BucketFindings, DamagedRecord, RecordRepair};
+use bucket_proof::{BucketProof, RowElements};
 pub use bulk_read::skip_if_tampered;
 pub use busy::{other_processes_using, with_one_busy_timeout, with_short_busy_timeout};
 pub use change::{WriteEffects, WriteTransaction};
@@ -80,6 +87,7 @@ pub use checkpoints::keep_wal_until_close;
 pub use connection::{FORK_LOCK, reopen_if_stuck_read_only};
 use connector::Connector;
 pub use connector::become_service;
+pub use digest::bucket_number_of;
 pub use digest_snapshot::DigestSnapshot;
 pub use earlier_rows::RowFingerprint;
 use encryption::StoreKeys;
@@ -89,6 +97,7 @@ pub use format::FORMAT_MARKER_ID;
 use group_commit::WriteConnection;
 pub use key_ring::{KeyRing, ReencryptCursor};
 pub use key_slot::{KeySlotKey, UnlockedKeySlot};
+pub use known_damage::KnownDamage;
 pub use leftover_wal::WalRemedy;
 pub use location::{
     is_reported, report_setup_error, report_why_unusable, set_printing_despite_log, warn_once,
@@ -103,7 +112,8 @@ pub use read_records::{BucketCheck, ReadRecords};
 use reader::ReadConnection;
 pub use record::{BodyKey, IndexTerm, Record, RecordHeader, RecordKind};
 use record::{HEADER_COLUMNS, read_header_from_row};
-pub use replica::{ReplicationOutcome, ReplicationPosition};
+pub use repair::BucketRepair;
+pub use replica::{ReplicationOutcome, ReplicationPosition, StoredProgress};
 pub use reserve::free_disk_space;
 use rusqlite::Connection;
 pub use seals::{SealInfo, SealRotation, SealState};
@@ -229,7 +239,7 @@ impl Store {
                 && let Some(result) = attempt(reader)
                 && (result.is_ok() || !reader.has_externally_closed_descriptors())
             {
-                return result;
+                return result.inspect_err(|error| self.keys.damage.note_error(error));
             }
             // Close the old connection before opening a new one, because POSIX locks belong to the process rather than
             // to a connection.
@@ -253,21 +263,22 @@ impl Store {
         check: BucketCheck,
     ) -> Result<Option<(Record, RowId)>> {
         let record = select_record_with_row_id(connection, kind, id)?;
-        let mut digest = self.verified_digest(connection)?;
-        let bucket = digest::check_bucket(connection, &digest, id)?;
-        // The record comes before its neighbours, so that the error names it whatever this process has proved earlier.
-        match &record {
-            Some((record, element, _)) => {
-                bucket.check_contains(id, element)?;
-                digest::verify_record_hmac(connection, &self.keys, record, element)?;
-            }
-            None => digest::check_record_is_absent(connection, kind, id)?,
-        }
-        if check == BucketCheck::AllRecords {
-            let found = record.as_ref().map(|(_, element, _)| &element[..]);
-            digest.prove_current(connection, &self.keys, (kind, id), found, &[])?;
-        }
+        let compute = |(record, stored, _): &(Record, _, _)| {
+            digest::compute_element(connection, &self.keys, record)
+                .map(|computed| RowElements { computed, stored: *stored })
+        };
+        let elements = record.as_ref().map(compute).transpose()?;
+        self.prove_bucket(connection, id, check)?.check(connection, &self.keys, Some(kind), id, elements)?;
         Ok(record.map(|(record, _, row)| (record, row)))
+    }
+
+    fn load_verified_row(&self, connection: &Connection, id: Id) -> Result<Option<RecordRow>> {
+        let proof = self.prove_bucket(connection, id, BucketCheck::OwnElement)?;
+        replica::load_verified_row_by_id(connection, &self.keys, &proof, id)
+    }
+
+    fn prove_bucket(&self, connection: &Connection, id: Id, check: BucketCheck) -> Result<BucketProof> {
+        self.verified_digest(connection)?.prove(connection, &self.keys, digest::bucket_number_of(id), check)
     }
 
     /// Returns the state digest that the read transaction on `connection` sees.
@@ -356,14 +367,22 @@ impl Store {
     /// Like [`Store::verify`], calling `progress` with the number of records verified and the total. It uses a separate
     /// connection, so that the other threads of a service can read meanwhile.
     pub fn verify_with_progress(&self, progress: &mut dyn FnMut(u64, u64)) -> Result<IntegrityReport> {
+        self.read_separately(|connection| verify::verify(connection, &self.keys, progress))
+    }
+
+    /// Like `read`, on a connection of its own, which holds up no other thread and has nothing in its cache.
+    fn read_separately<T>(&self, mut f: impl FnMut(&Connection) -> Result<T>) -> Result<T> {
         let _gate = FORK_LOCK.read();
         for _ in 0..MAX_READ_ATTEMPTS {
-            let reader = self.connector.reader()?;
-            if let Some(report) = reader.read(|connection| verify::verify(connection, &self.keys, progress)) {
-                return report;
+            if let Some(result) = self.connector.reader()?.read(&mut f) {
+                return result.inspect_err(|error| self.keys.damage.note_error(error));
             }
         }
         Err(self.connector.build_too_many_retries_error())
+    }
+
+    pub fn known_damage(&self) -> KnownDamage {
+        self.keys.damage.read()
     }
 
     /// Closes the SQLite connections so that a forked child inherits none. They are reopened on next use. The caller
@@ -384,8 +403,8 @@ impl RecordSource for Store {
         self.read(f)
     }
 
-    fn is_modified_in_transaction(&self, _: RecordKind, _: Id) -> bool {
-        false
+    fn load_full_record(&self, id: Id) -> Result<Option<RecordRow>> {
+        self.read(|connection| self.load_verified_row(connection, id))
     }
 
     fn load_with_check(&self, kind: RecordKind, id: Id, check: BucketCheck) -> Result<Option<Record>> {

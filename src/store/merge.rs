@@ -3,13 +3,28 @@
 //! Versions are totally ordered by [`Precedence`], and the greater one wins. All hosts therefore converge on the same
 //! version, regardless of delivery order, duplicates or the route that a version took.
 
-use super::{Id, RecordKind, RecordRow};
+use super::{Id, RecordHeader, RecordKind, RecordRow};
 use std::cmp::{Ordering, Reverse};
 use strongroom_crypto::Hash;
 
 /// The sort key for resolving a conflict between two versions of a record. Fields are compared in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Precedence {
+    header: HeaderPrecedence,
+    /// The version that fewer users can decrypt wins. This lets the removal of a deleted user's access win a conflict,
+    /// although that removal cannot increment the object's version number.
+    grantees: Reverse<usize>,
+    /// The version with more search terms wins. Some changes cannot increment the version number, and add a search term
+    /// so that they win: removing a deleted user's access, and rewrapping the object's key for a user's new key.
+    terms: usize,
+    /// SHA-256 of the whole record, as the final tie-breaker. A host whose file was rolled back may write the same
+    /// version number twice.
+    hash: [u8; 32],
+}
+
+/// The part of a [`Precedence`] that the record's header gives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct HeaderPrecedence {
     /// How many times an officer has explicitly restored the record (`WriteTransaction::restore_record`). A higher
     /// count overrides all earlier changes, including deletion.
     restore_count: u32,
@@ -23,35 +38,38 @@ pub(crate) struct Precedence {
     /// because re-encryption does not change the version number.
     epoch: u32,
     author: Id,
-    /// The version that fewer users can decrypt wins. This lets the removal of a deleted user's access win a conflict,
-    /// although that removal cannot increment the object's version number.
-    grantees: Reverse<usize>,
-    /// The version with more search terms wins. Some changes cannot increment the version number, and add a search term
-    /// so that they win: removing a deleted user's access, and rewrapping the object's key for a user's new key.
-    terms: usize,
-    /// SHA-256 of the whole record, as the final tie-breaker. A host whose file was rolled back may write the same
-    /// version number twice.
-    hash: [u8; 32],
 }
 
-impl Precedence {
-    pub(crate) fn of(row: &RecordRow) -> Precedence {
-        let header = &row.record.header;
+impl HeaderPrecedence {
+    fn of(header: &RecordHeader) -> HeaderPrecedence {
         let is_tombstone = header.kind == RecordKind::Gone;
-        let mut hash = [0; 32];
-        hash.copy_from_slice(&Hash::Sha256.digest(&row.encode()));
-        Precedence {
+        HeaderPrecedence {
             restore_count: header.restore_count(),
             is_tombstone,
             strictness: if is_tombstone { 0 } else { header.strictness() },
             version: header.version,
             epoch: header.epoch,
             author: header.author,
+        }
+    }
+}
+
+impl Precedence {
+    pub(crate) fn of(row: &RecordRow) -> Precedence {
+        let mut hash = [0; 32];
+        hash.copy_from_slice(&Hash::Sha256.digest(&row.encode()));
+        Precedence {
+            header: HeaderPrecedence::of(&row.record.header),
             grantees: Reverse(row.keys.len()),
             terms: row.terms.len(),
             hash,
         }
     }
+}
+
+/// Returns whether the version with the header `one` wins against that with `other`, whatever else the two contain.
+pub fn outranks(one: &RecordHeader, other: &RecordHeader) -> bool {
+    HeaderPrecedence::of(one) > HeaderPrecedence::of(other)
 }
 
 /// What to do with another member's version of a record.
@@ -85,10 +103,8 @@ pub fn resolve_conflict(local: Option<&RecordRow>, remote: &RecordRow) -> MergeO
 /// the same earlier version, `remote` wins, because its write has already been acknowledged.
 pub fn resolve_conflict_with_unreplicated(local: &RecordRow, remote: &RecordRow) -> MergeOutcome {
     let has_other_author = local.record.header.author != remote.record.header.author;
-    let rank = |row: &RecordRow| {
-        let Precedence { restore_count, is_tombstone, strictness, version, epoch, .. } = Precedence::of(row);
-        (restore_count, is_tombstone, strictness, version, epoch)
-    };
+    let rank =
+        |row: &RecordRow| HeaderPrecedence { author: Id::NONE, ..HeaderPrecedence::of(&row.record.header) };
     match resolve_conflict(Some(local), remote) {
         MergeOutcome::KeepLocal if has_other_author && rank(local) == rank(remote) => {
             MergeOutcome::TakeRemote
@@ -100,7 +116,7 @@ pub fn resolve_conflict_with_unreplicated(local: &RecordRow, remote: &RecordRow)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Record, RecordHeader};
+    use crate::Record;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 

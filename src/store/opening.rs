@@ -7,7 +7,8 @@ use super::encryption::StoreKeys;
 use super::key_slot::{self, KeySlotKey};
 use super::provider::{self, SealProvider};
 use super::{
-    MAX_READ_ATTEMPTS, NO_DATA_VERSION, Store, WalRemedy, WriteTransaction, change, next_connection_serial,
+    KnownDamage, MAX_READ_ATTEMPTS, NO_DATA_VERSION, Store, WalRemedy, WriteTransaction, change,
+    next_connection_serial,
 };
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32};
@@ -78,7 +79,7 @@ impl Store {
                 populate(change)
             })?;
             let _ = connector.empty_wal(&mut connection, READER_TIMEOUT);
-            return Ok(Store::from_parts(connector, keys));
+            return Ok(Store::from_new_token(connector, keys));
         }
         Self::create_new_file(config, keys, &wrapping, populate)
     }
@@ -96,7 +97,14 @@ impl Store {
                 populate(change)
             })
         })?;
-        Ok(Store::from_parts(connector, keys))
+        Ok(Store::from_new_token(connector, keys))
+    }
+
+    /// Forgets the damage of the token that was at this path before.
+    fn from_new_token(connector: Connector, keys: StoreKeys) -> Store {
+        let store = Store::from_parts(connector, keys);
+        store.keys.damage.update(|known| *known = KnownDamage::default());
+        store
     }
 
     /// Opens a token file, in time independent of the number of records. The token is opened read-only if the file or
@@ -128,6 +136,7 @@ impl Store {
     }
 
     pub(super) fn from_parts(connector: Connector, keys: StoreKeys) -> Store {
+        keys.damage.attach(connector.configured_path());
         Store {
             connector,
             keys,

@@ -4,7 +4,7 @@
 //! sequence number, minus an offset for its priority. Earlier releases know no priorities, but send in the same order.
 
 use super::connection::{query_ids, sql_error};
-use super::replica::{load_header_by_id, member_id};
+use super::replica::{build_select_by_id_query, load_header_by_id, member_id};
 use super::{Id, RecordHeader, RecordKind, Store, WriteTransaction};
 use rusqlite::params;
 use std::ops::Range;
@@ -47,6 +47,12 @@ impl WriteTransaction<'_> {
             raise.execute(params![SEQUENCE_MASK, priority.numbers().start, id.0]).map_err(sql_error)?;
         }
         Ok(())
+    }
+
+    pub fn remove_from_outbox(&mut self, id: Id) -> Result<()> {
+        let mut delete =
+            self.connection.prepare_cached("DELETE FROM outbox WHERE id = ?").map_err(sql_error)?;
+        delete.execute([id.0]).map(drop).map_err(sql_error)
     }
 
     /// Returns whether a record waits as a change, rather than for re-encryption or resynchronisation.
@@ -119,6 +125,12 @@ impl Store {
             let mut query = connection.prepare_cached(query).map_err(sql_error)?;
             Ok(query.query_row(values, |row| row.get::<_, i64>(0)).map_err(sql_error)? as u64)
         })
+    }
+
+    pub fn list_outbox_entries_without_row(&self) -> Result<Vec<Id>> {
+        let has_row = build_select_by_id_query("1").replace('?', "outbox.id");
+        let query = format!("SELECT id FROM outbox WHERE NOT EXISTS ({has_row})");
+        self.read(|connection| query_ids(connection, &query, []))
     }
 
     /// Returns the ids of the first and the last record in the outbox. They may be one record, or none.

@@ -2,11 +2,10 @@
 
 use super::connection::{query_ids, read_meta, sql_error};
 use super::encryption::StoreKeys;
-use super::replica::load_row_by_id;
-use super::search::{find, list_headers};
-use super::{BodyKey, Id, IndexTerm, Record, RecordHeader, RecordKind, RecordRow, digest};
+use super::search::{SearchHit, find, list_headers};
+use super::{BodyKey, Id, IndexTerm, Record, RecordHeader, RecordKind, RecordRow};
 use rusqlite::{Connection, OptionalExtension, params};
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
 /// The low-level access that [`ReadRecords`] is built on. Sealed: it cannot be named outside `store`.
@@ -14,15 +13,16 @@ pub trait RecordSource {
     fn keys(&self) -> &StoreKeys;
     /// Runs `f` on a connection, in one transaction. `f` may be called more than once.
     fn with_connection<T>(&self, f: impl FnMut(&Connection) -> Result<T>) -> Result<T>;
-    /// Returns whether the open transaction has modified this record. If so, the record's stored HMAC is out of date
-    /// until the commit.
-    fn is_modified_in_transaction(&self, kind: RecordKind, id: Id) -> bool;
+    fn load_full_record(&self, id: Id) -> Result<Option<RecordRow>>;
     fn load_with_check(&self, kind: RecordKind, id: Id, check: BucketCheck) -> Result<Option<Record>>;
 }
 
-/// How a read verifies the other records in a bucket of the state digest. The greater check is stronger.
+/// How a read verifies the other records in a bucket of the state digest, if that has no current list. The greater check
+/// is stronger, and a list is as strong as any.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BucketCheck {
+    /// They are not looked at.
+    OwnElement,
     /// Their stored elements must add up. This is quick, and a damaged key leaves its neighbours readable.
     StoredElements,
     /// Each is authenticated, so that none can disguise the removal or rollback of the record that is read.
@@ -66,15 +66,7 @@ pub trait ReadRecords: RecordSource {
     /// Loads the record with this ID, whatever its kind, together with its wrapped keys and search terms, and verifies
     /// its HMAC.
     fn full_record(&self, id: Id) -> Result<Option<RecordRow>> {
-        let Some((full_record, element)) =
-            self.with_connection(|connection| load_row_by_id(connection, id))?
-        else {
-            return Ok(None);
-        };
-        if !self.is_modified_in_transaction(full_record.record.header.kind, id) {
-            digest::verify_loaded_row_hmac(self.keys(), &full_record, &element)?;
-        }
-        Ok(Some(full_record))
+        self.load_full_record(id)
     }
 
     /// The headers of all records of a kind.
@@ -101,7 +93,17 @@ pub trait ReadRecords: RecordSource {
     /// indexes). With no terms, returns all records in those scopes. Put the most selective term first. The index holds
     /// only hashes, so the caller must check the terms again on the decrypted object.
     fn find(&self, kind: RecordKind, scopes: &[Id], terms: &[IndexTerm]) -> Result<Vec<RecordHeader>> {
-        self.with_connection(|connection| find(connection, self.keys(), kind, scopes, terms))
+        let hits = self.with_connection(|connection| find(connection, self.keys(), kind, scopes, terms))?;
+        let mut headers = Vec::new();
+        headers.try_reserve_exact(hits.len()).map_err(|_| Error::HostMemory)?;
+        for hit in hits {
+            match hit {
+                SearchHit::Record(header) => headers.push(header),
+                // This fails if the record should be there.
+                SearchHit::NoRow(id) => headers.extend(self.load(kind, id)?.map(|record| record.header)),
+            }
+        }
+        Ok(headers)
     }
 
     /// Returns whether an object is indexed under a search term for the user `scope`. A match is also verified against

@@ -91,13 +91,16 @@ pub type IndexTerm = (u64, Vec<u8>);
 pub(super) const HEADER_COLUMNS: &str = "kind, id, version, epoch, author, owner, flags";
 
 pub(super) fn read_header_from_row(row: &rusqlite::Row<'_>) -> Result<RecordHeader> {
+    // A number that is out of range makes only this record fail authentication, and not the query that has met it.
+    let read_u32 =
+        |column| row.get(column).map(|number: i64| number.try_into().unwrap_or(u32::MAX)).map_err(sql_error);
     Ok(RecordHeader {
         kind: RecordKind::from_row(row.get(0).map_err(sql_error)?)?,
         id: row.get(1).map(Id).map_err(sql_error)?,
         version: row.get::<_, i64>(2).map_err(sql_error)? as u64,
-        epoch: row.get(3).map_err(sql_error)?,
+        epoch: read_u32(3)?,
         author: row.get(4).map(Id).map_err(sql_error)?,
         owner: row.get(5).map(Id).map_err(sql_error)?,
-        flags: row.get(6).map_err(sql_error)?,
+        flags: read_u32(6)?,
     })
 }

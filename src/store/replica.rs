@@ -4,16 +4,18 @@
 //! the outbox. A deleted record leaves a small encrypted tombstone (kind `Gone`), so that no host resurrects it.
 //! Conflict resolution is up to the caller of [`WriteTransaction::apply_remote`].
 
+use super::bucket_proof::{BucketProof, RowElements};
 use super::connection::{query_ids, read_meta, sql_error};
+use super::digest::DigestSum;
 use super::encryption::{self, StoreKeys};
 use super::export::{read_search_terms, read_wrapped_keys};
 use super::{
-    HEADER_COLUMNS, Id, KeyRing, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store,
-    WriteTransaction, read_header_from_row,
+    BucketCheck, HEADER_COLUMNS, Id, KeyRing, ReadRecords, Record, RecordHeader, RecordKind, RecordRow,
+    Store, WriteTransaction, read_header_from_row,
 };
 use rusqlite::{Connection, OptionalExtension, params};
 use std::collections::HashSet;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Cause, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
 
@@ -26,6 +28,15 @@ pub struct ReplicationPosition {
     /// The id of the etcd cluster. Revisions of different clusters are not comparable.
     pub etcd_cluster_id: u64,
     pub revision: i64,
+}
+
+/// What the file says about how far its host has read. It is not authenticated.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoredProgress {
+    /// Its revision is that of the last record that was applied.
+    pub position: ReplicationPosition,
+    /// The generation of that etcd, or 0 if it is unknown or not managed.
+    pub generation: u64,
 }
 
 /// Returns this host's cluster member ID as stored in the token file, or `None` if the token is not in a cluster.
@@ -51,17 +62,15 @@ pub(super) fn load_header_by_id(connection: &Connection, id: Id) -> Result<Optio
 
 /// Loads the record with this ID, whatever its kind. Returns it together with its stored HMAC (digest element), which
 /// the caller must verify.
-pub(super) fn load_row_by_id(connection: &Connection, id: Id) -> Result<Option<(RecordRow, Vec<u8>)>> {
+pub(super) fn load_row_by_id(connection: &Connection, id: Id) -> Result<Option<(RecordRow, DigestSum)>> {
     let mut statement = connection
         .prepare_cached(&build_select_by_id_query(&format!("{HEADER_COLUMNS}, body, element")))
         .map_err(sql_error)?;
-    let read =
-        |row: &rusqlite::Row<'_>| Ok((read_header_from_row(row), row.get(7)?, row.get::<_, Vec<u8>>(8)?));
+    let read = |row: &rusqlite::Row<'_>| Ok((read_header_from_row(row), row.get(7)?, row.get(8)?));
     let Some((header, body, element)) = statement.query_row([id.0], read).optional().map_err(sql_error)?
     else {
         return Ok(None);
     };
-    super::digest::check_element_is_indexed(connection, id, &element)?;
     let record = Record { header: header?, body };
     let record_row = RecordRow {
         record,
@@ -71,11 +80,17 @@ pub(super) fn load_row_by_id(connection: &Connection, id: Id) -> Result<Option<(
     Ok(Some((record_row, element)))
 }
 
-/// Loads the record with this ID, whatever its kind, and verifies its HMAC.
-fn load_verified_row_by_id(connection: &Connection, keys: &StoreKeys, id: Id) -> Result<Option<RecordRow>> {
-    let Some((record_row, element)) = load_row_by_id(connection, id)? else { return Ok(None) };
-    super::digest::verify_loaded_row_hmac(keys, &record_row, &element)?;
-    Ok(Some(record_row))
+/// Loads the record with this ID, whatever its kind, and verifies it against the `proof` of its bucket.
+pub(super) fn load_verified_row_by_id(
+    connection: &Connection,
+    keys: &StoreKeys,
+    proof: &BucketProof,
+    id: Id,
+) -> Result<Option<RecordRow>> {
+    let found = load_row_by_id(connection, id)?;
+    let elements = found.as_ref().map(|(row, stored)| RowElements::of_row(keys, row, *stored)).transpose()?;
+    proof.check(connection, keys, None, id, elements)?;
+    Ok(found.map(|(row, _)| row))
 }
 
 /// Returns whether a record's wrapped keys and search terms are sorted and free of duplicates, as the token file stores
@@ -109,7 +124,8 @@ impl WriteTransaction<'_> {
     /// unreplicated changes.
     pub fn leave_cluster(&mut self) -> Result<()> {
         for query in [
-            "DELETE FROM meta WHERE name IN ('peer', 'position', 'witness', 'epoch-conflict')",
+            "DELETE FROM meta WHERE name IN ('peer', 'position', 'witness', 'epoch-conflict', 'generation')",
+            "DELETE FROM meta WHERE name LIKE 'sent-%'",
             "DELETE FROM outbox",
             "DELETE FROM overruled",
         ] {
@@ -133,6 +149,13 @@ impl WriteTransaction<'_> {
             && !self.modified_ids.contains(&(new.record.header.kind, new.record.header.id))
     }
 
+    /// Returns whether no record has this id. One that has lost its row is not new.
+    fn is_new(&self, id: Id) -> Result<bool> {
+        let proof = self.prove_bucket(id, BucketCheck::OwnElement)?;
+        let is_listed = matches!(proof, BucketProof::List(list) if list.get_by_id(id).is_some());
+        Ok(!is_listed && load_header_by_id(self.connection, id)?.is_none())
+    }
+
     /// Inserts the replicated records that this file does not have yet, and returns their ids.
     pub fn insert_new_remote_records<'r>(
         &mut self,
@@ -141,10 +164,7 @@ impl WriteTransaction<'_> {
         let (mut ids, mut new) = (HashSet::new(), Vec::new());
         for row in rows {
             let id = row.record.header.id;
-            if self.can_bulk_insert(row)
-                && !ids.contains(&id)
-                && load_header_by_id(self.connection, id)?.is_none()
-            {
+            if self.can_bulk_insert(row) && !ids.contains(&id) && self.is_new(id)? {
                 ids.insert(id);
                 new.push(row);
             }
@@ -171,7 +191,8 @@ impl WriteTransaction<'_> {
                 self.erase_record_rows(old.kind, id)?;
             }
             None if self.can_bulk_insert(new) => return self.bulk_insert(&[new]),
-            None => {}
+            // Wrapped keys and terms without a record are not authentic.
+            None => self.erase_keys_and_terms(id)?,
         }
         self.mark_modified(kind, id)?;
         self.insert_record_row(&new.record.header, &new.record.body)?;
@@ -205,14 +226,10 @@ impl WriteTransaction<'_> {
     /// Removes a record from the replication queue (outbox) after `expected` was sent. If the record has changed
     /// locally since then, it stays queued.
     pub fn mark_replicated(&mut self, expected: &RecordRow) -> Result<()> {
-        let id = expected.record.header.id;
-        if self.is_stored_record_unchanged(expected)? {
-            self.connection
-                .prepare_cached("DELETE FROM outbox WHERE id = ?")
-                .and_then(|mut statement| statement.execute([id.0]))
-                .map_err(sql_error)?;
+        match self.is_stored_record_unchanged(expected)? {
+            true => self.remove_from_outbox(expected.record.header.id),
+            false => Ok(()),
         }
-        Ok(())
     }
 
     /// Returns `true` if the stored record is identical to `expected`, or if no record with that ID exists.
@@ -226,7 +243,9 @@ impl WriteTransaction<'_> {
         let stored: Option<Vec<u8>> =
             statement.query_row([id.0], |row| row.get(0)).optional().map_err(sql_error)?;
         let element = super::digest::compute_row_element(self.keys, expected)?.to_bytes();
-        Ok(stored.is_none_or(|stored| stored == element))
+        // The full check is for a record whose stored element is damaged, which would otherwise be sent forever.
+        Ok(stored.is_none_or(|stored| stored == element)
+            || self.full_record(id).is_ok_and(|now| now.as_ref() == Some(expected)))
     }
 
     /// Records that this host's changes to a record, up to `version`, lost a conflict to another member's version.
@@ -245,6 +264,11 @@ impl WriteTransaction<'_> {
     pub fn set_replication_position(&mut self, position: ReplicationPosition) -> Result<()> {
         let row = [position.etcd_cluster_id.to_le_bytes(), position.revision.to_le_bytes()].concat();
         self.set_local_value("position", &row)
+    }
+
+    /// Stores the generation of an etcd cluster. It counts only while the position is one in that cluster.
+    pub fn set_generation(&mut self, etcd_cluster_id: u64, generation: u64) -> Result<()> {
+        self.set_local_value("generation", &[etcd_cluster_id, generation].map(u64::to_le_bytes).concat())
     }
 
     /// Returns whether this transaction has changes to replicate.
@@ -310,6 +334,17 @@ impl Store {
         Ok(ReplicationPosition { etcd_cluster_id: u64::from_le_bytes(*etcd_cluster_id), revision })
     }
 
+    pub fn read_progress(&self) -> Result<StoredProgress> {
+        let mut position = self.position()?;
+        // The position also counts the members' statuses. The witness is a record, but may be one that this host has sent.
+        let witness = self.local_value("witness")?.and_then(|row| row.first_chunk().copied());
+        position.revision = position.revision.min(witness.map_or(0, i64::from_le_bytes));
+        let row = self.local_value("generation")?.unwrap_or_default();
+        let generation =
+            row.strip_prefix(&position.etcd_cluster_id.to_le_bytes()).and_then(|rest| rest.try_into().ok());
+        Ok(StoredProgress { position, generation: generation.map_or(0, u64::from_le_bytes) })
+    }
+
     /// Returns the next `limit` unreplicated records whose ids pass the `include` filter.
     pub fn list_unreplicated_records(
         &self,
@@ -332,6 +367,8 @@ impl Store {
 
     /// A queued user comes before each object that is encrypted for them, whatever their places in the queue. The object
     /// may need keys that only that record has, and replaces the version that other hosts can read.
+    ///
+    /// A damaged record stays queued, and holds back nothing but the objects of a damaged user.
     fn read_outbox(
         &self,
         limit: usize,
@@ -347,7 +384,14 @@ impl Store {
             let mut rows = statement.query([]).map_err(sql_error)?;
             let mut in_outbox =
                 connection.prepare_cached("SELECT 1 FROM outbox WHERE id = ?").map_err(sql_error)?;
-            let mut seen = HashSet::new();
+            let (mut seen, mut damaged) = (HashSet::new(), HashSet::new());
+            let load = |id, damaged: &mut HashSet<Id>| match self.load_verified_row(connection, id) {
+                Err(error) if error.is(Cause::DamagedRecord) => {
+                    damaged.insert(id);
+                    Ok(None)
+                }
+                loaded => loaded,
+            };
             while out.len() < limit
                 && let Some(row) = rows.next().map_err(sql_error)?
             {
@@ -355,16 +399,18 @@ impl Store {
                 if !include(connection, id)? || !seen.insert(id) {
                     continue;
                 }
-                let Some(record) = load_verified_row_by_id(connection, &self.keys, id)? else { continue };
+                let Some(record) = load(id, &mut damaged)? else { continue };
                 for &(user, _) in &record.keys {
                     if seen.insert(user)
                         && in_outbox.exists([user.0]).map_err(sql_error)?
                         && include(connection, user)?
                     {
-                        out.extend(load_verified_row_by_id(connection, &self.keys, user)?);
+                        out.extend(load(user, &mut damaged)?);
                     }
                 }
-                out.push(record);
+                if !record.keys.iter().any(|(user, _)| damaged.contains(user)) {
+                    out.push(record);
+                }
             }
             out.truncate(limit);
             Ok(out)

@@ -4,6 +4,7 @@
 //! application uses it.
 
 use super::connection::{query_ids, sql_error};
+use super::digest::DigestSum;
 use super::encryption::StoreKeys;
 use super::record::{HEADER_COLUMNS, read_header_from_row};
 use super::{Id, IndexTerm, Record, RecordHeader, RecordKind, WriteTransaction};
@@ -14,7 +15,7 @@ use strongroom_base::error::{Error, Result};
 /// SQLite's rowid of a record, which reflects the order in which records were added to this file. It does not change
 /// when the record is modified. Rowids are not authenticated, and differ between the hosts of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RowId(i64);
+pub struct RowId(pub(super) i64);
 
 impl WriteTransaction<'_> {
     /// Finds the record ids with this prefix. The result is not authenticated until the record is loaded.
@@ -38,7 +39,7 @@ pub(super) fn select_record(
     connection: &Connection,
     kind: RecordKind,
     id: Id,
-) -> Result<Option<(Record, Vec<u8>)>> {
+) -> Result<Option<(Record, DigestSum)>> {
     Ok(select_record_with_row_id(connection, kind, id)?.map(|(record, element, _)| (record, element)))
 }
 
@@ -46,7 +47,7 @@ pub(super) fn select_record_with_row_id(
     connection: &Connection,
     kind: RecordKind,
     id: Id,
-) -> Result<Option<(Record, Vec<u8>, RowId)>> {
+) -> Result<Option<(Record, DigestSum, RowId)>> {
     let query =
         format!("SELECT {HEADER_COLUMNS}, body, element, rowid FROM records WHERE kind = ? AND id = ?");
     let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
@@ -74,20 +75,28 @@ pub(super) trait SearchResult: Sized {
     const COLUMNS: &str;
     /// Returns the `SELECT … FROM` part of a search by indexed terms. The table alias `t0` stands for the first search
     /// term.
-    fn term_query() -> String {
-        // CROSS JOIN forces SQLite's planner to start with the first term.
-        format!(
-            "SELECT {} FROM terms t0 CROSS JOIN records r ON r.kind = ?1 AND r.id = t0.object",
-            Self::COLUMNS
-        )
-    }
+    fn term_query() -> String;
     fn read(row: &Row<'_>) -> Result<Self>;
 }
 
-impl SearchResult for RecordHeader {
+pub(super) enum SearchHit {
+    Record(RecordHeader),
+    /// The term belongs to a record of another kind, or to one whose row is lost.
+    NoRow(Id),
+}
+
+impl SearchResult for SearchHit {
     const COLUMNS: &str = HEADER_COLUMNS;
-    fn read(row: &Row<'_>) -> Result<RecordHeader> {
-        read_header_from_row(row)
+    fn term_query() -> String {
+        format!(
+            "SELECT {HEADER_COLUMNS}, object FROM terms t0 LEFT JOIN records r ON r.kind = ?1 AND r.id = t0.object"
+        )
+    }
+    fn read(row: &Row<'_>) -> Result<SearchHit> {
+        match row.get::<_, Option<i64>>(0).map_err(sql_error)? {
+            Some(_) => read_header_from_row(row).map(SearchHit::Record),
+            None => row.get(7).map(|id| SearchHit::NoRow(Id(id))).map_err(sql_error),
+        }
     }
 }
 

@@ -79,6 +79,8 @@ pub struct MemberSyncStatus {
     pub status_time: Option<u64>,
     /// The version and the feature level in the member's last status. The version is empty for older builds.
     pub build: Option<(String, u32)>,
+    /// Whether the member's last status names damage that can fail a call.
+    pub is_damaged: bool,
 }
 
 /// The replication state of another member, as seen from this host.

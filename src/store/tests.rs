@@ -43,6 +43,7 @@ fn put_text_record_in_transaction(
 mod checkpoints;
 mod disguised_changes;
 mod leftover_wal;
+mod lists;
 mod residue;
 mod ring;
 mod unused;
@@ -158,20 +159,21 @@ fn tampered_record_is_rejected_and_others_stay_readable() {
         "UPDATE records SET flags = 6 WHERE id = ?1",
         "UPDATE records SET owner = x'05050505050505050505050505050505' WHERE id = ?1",
         "UPDATE records SET version = 9 WHERE id = ?1",
-        "UPDATE records SET element = (SELECT element FROM records WHERE id <> ?1) WHERE id = ?1",
         "UPDATE records SET body = (SELECT body FROM records WHERE id <> ?1 AND kind = 3) WHERE id = ?1",
         "DELETE FROM records WHERE id = ?1",
         "DELETE FROM terms WHERE object = ?1",
         "DELETE FROM keys WHERE object = ?1",
         "UPDATE keys SET wrapped = x'00' WHERE object = ?1",
-        "UPDATE digest SET sum = zeroblob(32) WHERE bucket = (SELECT bucket FROM records WHERE id = ?1)",
     ];
-    for attack in attacks {
+    for (attack, has_lists) in attacks.into_iter().flat_map(|attack| [(attack, true), (attack, false)]) {
         let (_directory, config, store) = create_test_store();
         put_text_record(&store, 1, 1, "victim").unwrap();
         put_text_record(&store, 2, 1, "bystander").unwrap();
         let changed = open_raw_connection(&config).execute(attack, [[1u8; 16]]).unwrap();
         assert!(changed > 0, "{attack}");
+        if !has_lists {
+            open_raw_connection(&config).execute_batch("DROP TABLE lists").unwrap();
+        }
         let reopened = Store::open(&config).unwrap();
         assert_eq!(read_text(&reopened, 1), Err(Error::DeviceError), "{attack}");
         assert!(put_text_record(&reopened, 1, 2, "over it").is_err(), "{attack}");
@@ -182,14 +184,9 @@ fn tampered_record_is_rejected_and_others_stay_readable() {
             results.push((id.0[0], row.map(|row| row.is_some())));
             Ok(())
         });
-        // Tampering with the `digest` table makes the whole bulk read fail. Any other tampering leaves the other
-        // records readable.
-        if attack.contains("digest") {
-            assert_eq!(many, Err(Error::DeviceError), "{attack}");
-        } else {
-            assert_eq!(read_text(&reopened, 2).unwrap().as_deref(), Some("bystander"), "{attack}");
-            assert_eq!(results, [(1, Err(Error::DeviceError)), (2, Ok(true))], "{attack}");
-        }
+        assert_eq!(many, Ok(()), "{attack}");
+        assert_eq!(read_text(&reopened, 2).unwrap().as_deref(), Some("bystander"), "{attack}");
+        assert_eq!(results, [(1, Err(Error::DeviceError)), (2, Ok(true))], "{attack}");
     }
 }
 

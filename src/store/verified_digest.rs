@@ -1,23 +1,23 @@
 //! What a process has verified about the state digest.
 //!
-//! Whoever can write to the token file can also read its elements and sums, and make them add up. Only an HMAC that
-//! this process has computed proves anything, so the results are kept in memory and never read back from the file.
+//! Whoever can write to the token file can also read its elements and sums, and make them add up. So a sum counts only
+//! if it yields the authenticated root, and an element only if this process has computed it, or a list has it.
 
+use super::bucket_list::{BucketList, ListEntry};
+use super::bucket_proof::{BucketProof, report_altered_bucket};
 use super::connection::sql_error;
 use super::digest::{self, BUCKET_COUNT, DigestSum, bucket_number_of, root_contribution};
 use super::encryption::StoreKeys;
-use super::{HEADER_COLUMNS, Id, Record, RecordKind, read_header_from_row};
+use super::{BucketCheck, HEADER_COLUMNS, Id, Record, RowId, read_header_from_row};
 use rusqlite::Connection;
-use std::collections::HashMap;
-use strongroom_base::error::{Error, Result};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use strongroom_base::error::{Cause, Error, Result};
 
 /// After this many entries of the change log, reading all sums is faster.
 const MAX_FOLLOWED_CHANGES: usize = 256;
-/// The number of authenticated elements that a process remembers, at less than 100 bytes each.
-const MAX_CACHED_ELEMENTS: usize = 1 << 17;
-
-/// The elements of all records in one bucket.
-type BucketContents = HashMap<(RecordKind, Id), DigestSum>;
+/// The number of entries of lists that a process remembers, at about 100 bytes each.
+const MAX_CACHED_ENTRIES: usize = 1 << 15;
 
 /// The sums of all buckets, and the root that follows from them.
 #[derive(Clone, Default)]
@@ -25,10 +25,10 @@ pub(crate) struct VerifiedDigest {
     root: DigestSum,
     /// Indexed by bucket number, or empty before the first use.
     sums: Vec<DigestSum>,
-    /// The buckets whose records were all authenticated, each with the sum that it had then.
-    contents: HashMap<u16, (DigestSum, BucketContents)>,
-    /// The number of elements in `contents`.
-    element_count: usize,
+    /// The last list that was proved for each of some buckets. It may be stale by now.
+    lists: HashMap<u16, Arc<BucketList>>,
+    /// The number of entries in `lists`.
+    entry_count: usize,
 }
 
 impl VerifiedDigest {
@@ -75,23 +75,39 @@ impl VerifiedDigest {
             *self = VerifiedDigest::read(connection, keys)?;
         }
         if self.root != root {
-            return Err(
-                Error::DeviceError.because("the state digest does not match: the token file was altered")
-            );
+            *self = VerifiedDigest::rebuild(connection, keys, root)?;
         }
         Ok(())
+    }
+
+    /// Replaces damaged sums by those of the stored elements, if they yield `root`.
+    #[cold]
+    fn rebuild(connection: &Connection, keys: &StoreKeys, root: DigestSum) -> Result<VerifiedDigest> {
+        let mut sums = BTreeMap::<u16, DigestSum>::new();
+        let query = "SELECT bucket, element FROM records WHERE bucket BETWEEN 0 AND ?";
+        let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
+        let mut rows = statement.query([BUCKET_COUNT - 1]).map_err(sql_error)?;
+        while let Some(row) = rows.next().map_err(sql_error)? {
+            let sum = sums.entry(row.get(0).map_err(sql_error)?).or_default();
+            *sum = sum.plus(row.get(1).map_err(sql_error)?);
+        }
+        let mut rebuilt = VerifiedDigest::default();
+        sums.into_iter().for_each(|(bucket, sum)| rebuilt.set_sum(keys, bucket, sum));
+        if rebuilt.root != root {
+            let reason = "the state digest does not match: the token file was altered";
+            return Err(Error::DeviceError.caused_by(Cause::DamagedFile, reason));
+        }
+        Ok(rebuilt)
     }
 
     /// Reads all sums. The caller must compare their root with that of the state row.
     pub(crate) fn read(connection: &Connection, keys: &StoreKeys) -> Result<VerifiedDigest> {
         let mut digest = VerifiedDigest::default();
-        let mut statement = connection.prepare_cached("SELECT bucket, sum FROM digest").map_err(sql_error)?;
-        let mut rows = statement.query([]).map_err(sql_error)?;
+        let query = "SELECT bucket, sum FROM digest WHERE bucket BETWEEN 0 AND ?";
+        let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
+        let mut rows = statement.query([BUCKET_COUNT - 1]).map_err(sql_error)?;
         while let Some(row) = rows.next().map_err(sql_error)? {
-            let bucket = row.get(0).map_err(sql_error)?;
-            if bucket < BUCKET_COUNT {
-                digest.set_sum(keys, bucket, row.get(1).map_err(sql_error)?);
-            }
+            digest.set_sum(keys, row.get(0).map_err(sql_error)?, row.get(1).unwrap_or_default());
         }
         Ok(digest)
     }
@@ -113,74 +129,88 @@ impl VerifiedDigest {
         Ok(())
     }
 
-    /// Proves that a record's current element is `found`, or with `None`, that the record does not exist. Returns
-    /// `DeviceError` otherwise, or if any record in its bucket is damaged: such a record may be the wanted one in
-    /// disguise, or make up the difference to an older version.
-    ///
-    /// `modified` lists the records that an open transaction has changed, with the elements that the sums still count.
-    pub(crate) fn prove_current(
+    /// Returns the bucket's list if there is a current one, and otherwise the proof that `check` asks for. No row of the
+    /// bucket may have a change that the sums do not count yet.
+    pub(crate) fn prove(
         &mut self,
         connection: &Connection,
         keys: &StoreKeys,
-        (kind, id): (RecordKind, Id),
-        found: Option<&[u8]>,
-        modified: &[(RecordKind, Id, DigestSum)],
-    ) -> Result<()> {
-        let bucket = bucket_number_of(id);
+        bucket: u16,
+        check: BucketCheck,
+    ) -> Result<BucketProof> {
         let sum = self.sum_of(bucket);
-        if self.contents.get(&bucket).is_none_or(|(then, _)| *then != sum) {
-            let (_, known) = self.contents.remove(&bucket).unwrap_or_default();
-            self.element_count -= known.len();
-            let contents = compute_bucket_contents(connection, keys, bucket, &known, modified)?;
-            if contents.values().copied().fold(DigestSum::default(), DigestSum::plus) != sum {
-                return Err(digest::build_altered_bucket_error(bucket));
+        let cached = match self.lists.get(&bucket) {
+            Some(list) if list.sum() == sum => return Ok(BucketProof::List(Arc::clone(list))),
+            _ if sum == DigestSum::default() => return Ok(BucketProof::List(Arc::default())),
+            cached => cached.cloned(),
+        };
+        let list = match (BucketList::read(connection, keys, bucket), check) {
+            (Some(stored), _) if stored.sum() == sum => stored,
+            (_, BucketCheck::OwnElement) => return Ok(BucketProof::None),
+            (_, BucketCheck::StoredElements) => {
+                return BucketProof::from_stored_elements(connection, keys, bucket, sum);
             }
-            if self.element_count >= MAX_CACHED_ELEMENTS {
-                self.contents.clear();
-                self.element_count = 0;
+            (stored, BucketCheck::AllRecords) => {
+                let stale = cached.or(stored.map(Arc::new)).unwrap_or_default();
+                recompute_list(connection, keys, bucket, &stale, sum)?
+                    .ok_or_else(|| report_altered_bucket(keys, bucket))?
             }
-            self.element_count += contents.len();
-            self.contents.insert(bucket, (sum, contents));
+        };
+        let list = Arc::new(list);
+        self.remember(bucket, Arc::clone(&list));
+        Ok(BucketProof::List(list))
+    }
+
+    pub(crate) fn remember(&mut self, bucket: u16, list: Arc<BucketList>) {
+        if self.entry_count >= MAX_CACHED_ENTRIES {
+            self.lists.clear();
+            self.entry_count = 0;
         }
-        if self.contents[&bucket].1.get(&(kind, id)).copied()
-            != found.map(DigestSum::from_bytes).transpose()?
-        {
-            return Err(digest::build_altered_record_error(id));
-        }
-        Ok(())
+        self.entry_count += list.entries().len();
+        self.entry_count -= self.lists.insert(bucket, list).map_or(0, |earlier| earlier.entries().len());
     }
 }
 
-/// Computes the element of each record in a bucket, unless the stored one is `known`. No record counts twice, and none
-/// of another bucket counts, because enough genuine elements can be combined to any sum.
-fn compute_bucket_contents(
+/// Builds a bucket's list from its rows. Returns `None` unless their elements add up to the authenticated `sum`: a
+/// damaged row may be another record in disguise, or make up the difference to an older version.
+///
+/// An entry of the `stale` list is as authentic as one that is computed now, and is used if its row claims that element.
+pub(super) fn recompute_list(
     connection: &Connection,
     keys: &StoreKeys,
     bucket: u16,
-    known: &BucketContents,
-    modified: &[(RecordKind, Id, DigestSum)],
-) -> Result<BucketContents> {
-    let mut contents = BucketContents::new();
-    let mut reader = digest::AttachmentReader::new(connection)?;
-    let query = format!("SELECT {HEADER_COLUMNS}, body, element FROM records WHERE bucket = ?");
+    stale: &BucketList,
+    sum: DigestSum,
+) -> Result<Option<BucketList>> {
+    let (mut list, mut attachments) = (BucketList::default(), digest::AttachmentReader::new(connection)?);
+    read_bucket_rows(connection, bucket, |record, stored, _| {
+        let header = record.header;
+        let entry = match stale.get(header.kind, header.id) {
+            Some(entry) if entry.element() == stored => *entry,
+            _ => ListEntry::new(&header, attachments.compute_element(keys, &record)?),
+        };
+        list.set(header.kind, header.id, Some(entry));
+        Ok(())
+    })?;
+    Ok((list.sum() == sum).then_some(list))
+}
+
+/// Passes each row of a bucket to `visit`, with its stored element. Skips a row that has no valid header or element, or
+/// whose id belongs to another bucket.
+pub(super) fn read_bucket_rows(
+    connection: &Connection,
+    bucket: u16,
+    mut visit: impl FnMut(Record, DigestSum, RowId) -> Result<()>,
+) -> Result<()> {
+    let query = format!("SELECT {HEADER_COLUMNS}, body, element, rowid FROM records WHERE bucket = ?");
     let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
     let mut rows = statement.query([bucket]).map_err(sql_error)?;
     while let Some(row) = rows.next().map_err(sql_error)? {
-        let header = read_header_from_row(row)?;
-        if bucket_number_of(header.id) != bucket {
-            continue;
+        if let (Ok(header), Ok(body), Ok(stored)) = (read_header_from_row(row), row.get(7), row.get(8))
+            && bucket_number_of(header.id) == bucket
+        {
+            visit(Record { header, body }, stored, RowId(row.get(9).map_err(sql_error)?))?;
         }
-        let element = match known.get(&(header.kind, header.id)) {
-            Some(element) if row.get(8).ok() == Some(*element) => *element,
-            _ => reader.compute_element(keys, &Record { header, body: row.get(7).map_err(sql_error)? })?,
-        };
-        contents.insert((header.kind, header.id), element);
     }
-    for &(kind, id, before) in modified.iter().filter(|(_, id, _)| bucket_number_of(*id) == bucket) {
-        match before == DigestSum::default() {
-            true => contents.remove(&(kind, id)),
-            false => contents.insert((kind, id), before),
-        };
-    }
-    Ok(contents)
+    Ok(())
 }

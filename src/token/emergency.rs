@@ -19,7 +19,7 @@ use crate::transaction::WriteDurability;
 use crate::{Access, Token};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
-use strongroom_store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
+use strongroom_store::{DamagedRecord, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 fn load_closed_key(records: &impl ReadRecords, id: Id) -> Result<RecordHeader> {
     let key = records.full_record(id)?.filter(|row| closed::is_closed(records, row));
@@ -61,11 +61,13 @@ impl Token {
     /// take a right away do not count: dropping one would give it back.
     fn has_damaged_object(&self, id: Id) -> Result<bool> {
         let store = self.store()?;
-        let Some(header) = store.find_damaged_object(id)? else { return Ok(false) };
+        let Some(DamagedRecord { header, .. }) = store.find_damaged_record(RecordKind::Object, id)? else {
+            return Ok(false);
+        };
         Ok(!is_restrictions_record(id) && list_index_scopes(&*store)?.contains(&header.owner))
     }
 
-    /// Removes such an object from this host, so that the keys in its bucket work again. Requires an officer.
+    /// Removes such an object from this host, so that it can be restored, and the token is sound again. Requires an officer.
     pub fn discard_damaged_object(&self, access: Access<'_>, id: Id) -> Result<()> {
         if !self.has_damaged_object(id)? {
             return Err(

@@ -119,7 +119,7 @@ fn measure_round(
         times[3].push(measure_micros(|| read_four_attributes(subject, key)));
         keys.push(key);
     }
-    // A first use authenticates many records, which would empty the processor's caches for the other measurements.
+    // In release 0.6.0, a first use authenticates many records, which would empty the processor's caches for the other measurements.
     for key in keys {
         let encrypt =
             || subject.operation(subject.session, Task::Encrypt(64), Keys { public: key, private: key });

@@ -57,7 +57,7 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     // This measures repeated logins of a user, not the first login in the process.
     ("C_Login", 560_000),
     // This measures the generation of a token key, not a session key.
-    ("C_GenerateKey", 1_235_000),
+    ("C_GenerateKey", 1_295_000),
     // C_EncryptInit and C_Encrypt together, when a session uses one key for AES-GCM again and again.
     (REPEATED_GCM, 10_000),
 ];

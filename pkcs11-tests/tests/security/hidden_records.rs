@@ -18,7 +18,7 @@ fn hidden_approvers_or_metadata_are_reported_as_tampering() {
         let file = Connection::open(local.path("token.db")).expect("the token file");
         assert_eq!(file.execute(&format!("UPDATE records SET id = zeroblob(16) WHERE {record}"), []), Ok(1));
         let message = local.run_expecting_failure(&["user", "create", "web"]);
-        assert!(message.contains("were altered") && !message.contains("in sync"), "{record}: {message}");
+        assert!(message.contains("was altered") && !message.contains("in sync"), "{record}: {message}");
     }
 }
 
@@ -94,12 +94,17 @@ fn an_officer_frees_the_keys_beside_a_damaged_record() {
     // The halves of a pair share a bucket.
     let public = local.run_for_json(&words("key info k --class public"));
     let id = public["id"].as_str().unwrap();
+    let private = local.run_for_json(&words("key info k"))["id"].as_str().unwrap().to_owned();
     let discard = format!("emergency destroy-key {id} --damaged --confirm {id}");
     assert_contains(&local.run_expecting_failure(&words(&discard)), "nothing was changed");
     let file = Connection::open(local.path("token.db")).unwrap();
     assert_eq!(file.execute("UPDATE records SET body = x'00' WHERE id = unhex(?, '-')", [id]), Ok(1));
 
-    let sign = "crypto sign k --data text --out signature";
+    let sign = &format!("crypto sign {private} --data text --out signature");
+    run(sign);
+    std::fs::remove_file(local.path("signature")).unwrap();
+    // A file of an earlier release has no lists, so there the damage stops its whole bucket.
+    file.execute_batch("DROP TABLE lists").unwrap();
     local.run_expecting_failure(&words(sign));
     assert_contains(&local.run_expecting_failure(&["verify"]), "emergency destroy-key");
     let restore = format!("backup restore backup --only-version {id}");

@@ -436,7 +436,9 @@ impl Token {
         check: BucketCheck,
     ) -> Result<Option<Object>> {
         let entry = match check {
-            BucketCheck::StoredElements => self.load_key_restrictions(store, &object, header.id)?,
+            BucketCheck::OwnElement | BucketCheck::StoredElements => {
+                self.load_key_restrictions(store, &object, header.id)?
+            }
             BucketCheck::AllRecords => load_current(store, &object, header.id)?,
         };
         let Some(entry) = entry else {

@@ -202,7 +202,8 @@ fn backup_of_corrupt_token_fails() {
     assert_eq!(std::fs::read_dir(fixture.directory.path()).unwrap().count(), 0);
 }
 
-/// Adds a damaged record to the bucket of the record `id`, and opens the token again.
+/// Adds a damaged record to the bucket of the record `id`, removes the list that would confine the damage, and opens the
+/// token again.
 fn add_damaged_neighbour(fixture: &BackupFixture, id: Id) -> Token {
     let raw = rusqlite::Connection::open(&fixture.token_fixture.config.path).unwrap();
     let insert = "INSERT INTO records SELECT 3, ?, version, epoch, author, zeroblob(16), 0, bucket, \
@@ -210,6 +211,7 @@ fn add_damaged_neighbour(fixture: &BackupFixture, id: Id) -> Token {
     let mut neighbour = id.0;
     neighbour[8] ^= 1;
     assert_eq!(raw.execute(insert, [neighbour, id.0]), Ok(1));
+    raw.execute_batch("DROP TABLE lists").unwrap();
     fixture.token_fixture.open_token()
 }
 
