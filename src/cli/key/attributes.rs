@@ -299,7 +299,7 @@ Code::KeyChanged => build_rotated_key_error(&self.key),
             warn_of_trust(&session, Some(key), &self.key);
         }
         if wanted.0 == CKA_LABEL {
-            warn_duplicate_label(&session, value)?;
+            warn_duplicate_label(&session, value);
             warn_split_label(&session, value);
         }
         let output = Output::message(

@@ -301,7 +301,7 @@ fn generate_symmetric(
     let generated = session.generate_key(find_mechanism(mechanism)?, template);
     let id = read_unique_id(&session, generated.map_err(build_generation_error)?)?;
     let label = &secret.label;
-    warn_duplicate_label(&session, label)?;
+    warn_duplicate_label(&session, label);
     let output = Output::message(
         format!("Created {label} ({} bits).", length * 8),
         json!({ "label": label, "id": id }),
@@ -324,7 +324,7 @@ pub(crate) fn generate_pair(
     let session = context.user_session()?;
     let generated = session.generate_key_pair(find_mechanism(mechanism)?, public, private);
     let (public, private) = generated.map_err(build_generation_error)?;
-    labels.iter().try_for_each(|label| warn_duplicate_label(&session, label))?;
+    labels.iter().for_each(|label| warn_duplicate_label(&session, label));
     Ok((read_unique_id(&session, public)?, read_unique_id(&session, private)?))
 }
 

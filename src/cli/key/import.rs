@@ -298,7 +298,7 @@ fn import_each<T>(
         return match import(source, &session) {
             Ok(import_result) => {
                 let rows = vec![ImportRow::from_result(name, import_result, is_dry_run)];
-                warn_duplicate_labels(&session, &rows)?;
+                warn_duplicate_labels(&session, &rows);
                 with_approvers(rows.iter().any(has_key), output(noun, rows))
             }
             Err(ImportError::Source(failure) | ImportError::NotExtractable(failure)) => {
@@ -330,7 +330,7 @@ fn import_each<T>(
     }
     progress.finish();
     if !stopped {
-        warn_duplicate_labels(&session, &rows)?;
+        warn_duplicate_labels(&session, &rows);
     }
     let has_new_key = rows.iter().any(has_key);
     let summary = summarize_imports(noun, rows, &reasons, placing, is_dry_run).inspect_err(|_| {
@@ -351,13 +351,13 @@ fn output(noun: &str, rows: Vec<ImportRow>) -> Output {
 
 /// Warns if an imported key now shares its label with another key. Call it only after the failed imports have been
 /// reported.
-fn warn_duplicate_labels(session: &Session, rows: &[ImportRow]) -> Result<(), Failure> {
+fn warn_duplicate_labels(session: &Session, rows: &[ImportRow]) {
     let labels: BTreeSet<_> =
         rows.iter().filter(|row| row.outcome == RowOutcome::Imported).map(|row| &row.label).collect();
     labels
         .into_iter()
         .filter(|label| !label.is_empty())
-        .try_for_each(|label| find::warn_duplicate_label(session, label))
+        .for_each(|label| find::warn_duplicate_label(session, label));
 }
 
 fn summarize_imports(

@@ -62,18 +62,21 @@ pub struct NameMatches {
 pub fn find_by_id_or_label(session: &Session, name: &str, classes: &[u64]) -> Result<NameMatches, Failure> {
     let templates = [CKA_UNIQUE_ID, CKA_LABEL].map(|kind| for_each_class(&[text(kind, name)], classes));
     let label = vec![text(CKA_LABEL, name)];
-    let (found, namesakes) = session.find_each_and_list(
-        templates.concat(),
-        label,
-        NAMESAKE_ATTRIBUTES.into(),
-        MAX_EXAMINED_NAMESAKES,
-    )?;
+    let attributes = NAMESAKE_ATTRIBUTES.into();
+    let (found, namesakes) =
+        match session.find_each_and_list(templates.concat(), label, attributes, MAX_EXAMINED_NAMESAKES) {
+            Ok((found, namesakes)) => (found, Some(namesakes)),
+            // The damaged object may be of another class, such as the public half of an intact key.
+            Err(error) if error.is_damage() => (session.find_each(templates.concat())?, None),
+            Err(error) => return Err(error.into()),
+        };
     let (with_id, with_label) = found.split_at(classes.len());
     if with_id.iter().any(|objects| !objects.is_empty()) {
         return Ok(NameMatches { objects: with_id.concat(), is_undisputed: true });
     }
     let mut objects = with_label.concat();
-    let is_undisputed = !objects.is_empty() && are_undisputed(session, &namesakes)?;
+    let is_undisputed =
+        !objects.is_empty() && namesakes.map_or(Ok(false), |all| are_undisputed(session, &all))?;
     if !objects.is_empty() && !is_undisputed && select_own(session, &objects)?.is_empty() {
         let mut others = find_by_other_name(session, name, classes)?;
         others.retain(|other| !objects.contains(other));
@@ -268,9 +271,19 @@ fn select_only_key(
 
 /// Warns if several keys have this label. PKCS#11 allows duplicates, so this is not an error, but a program that
 /// searches by label may get any of them.
-pub fn warn_duplicate_label(session: &Session, label: &str) -> Result<(), Failure> {
+///
+/// It follows a change, which it must not make look like a failure.
+pub fn warn_duplicate_label(session: &Session, label: &str) {
     let classes = [CKO_PUBLIC_KEY, CKO_PRIVATE_KEY, CKO_SECRET_KEY];
-    let found = session.find_each(for_each_class(&[text(CKA_LABEL, label)], &classes))?;
+    let found = match session.find_each(for_each_class(&[text(CKA_LABEL, label)], &classes)) {
+        Ok(found) => found,
+        Err(error) => {
+            return queue_notice(format!(
+                "Warning: another key may be named {label} too: {}.",
+                error.to_line()
+            ));
+        }
+    };
     for (count, word) in [(found[1].len() + found[2].len(), ""), (found[0].len(), "public ")] {
         if count > 1 {
             // Mention Java only for private and secret keys, because Java does not list public keys.
@@ -281,7 +294,6 @@ pub fn warn_duplicate_label(session: &Session, label: &str) -> Result<(), Failur
             ));
         }
     }
-    Ok(())
 }
 
 /// Returns the other key of `key`'s key pair, which has the object class `class`. Returns `None` if that key does not

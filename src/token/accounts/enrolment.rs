@@ -25,7 +25,7 @@ use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::token::Enrolment;
 use strongroom_protocol::enrolment::EnrolmentCode;
-use strongroom_store::{ReadRecords, RecordKind, Store, WriteTransaction};
+use strongroom_store::{ReadRecords, RecordKind, Store, WriteTransaction, skip_if_tampered};
 
 /// How long an invitation (a remote client's one-time enrolment code) is valid.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
@@ -225,9 +225,11 @@ impl Token {
         })
     }
 
-    /// All clients, enrolled or invited.
+    /// All clients, enrolled or invited. A damaged one is logged and skipped.
     pub fn clients(&self) -> Result<Vec<Client>> {
-        Client::all(&*self.store()?)
+        let store = self.store()?;
+        let load = |id| skip_if_tampered(Client::load(&*store, id)).transpose();
+        Client::ids(&*store)?.into_iter().filter_map(load).collect()
     }
 
     /// The client with this id, unless it was revoked.

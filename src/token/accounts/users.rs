@@ -25,7 +25,7 @@ use strongroom_model::approval::acts;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
-use strongroom_store::{ReadRecords, RecordKind};
+use strongroom_store::{ReadRecords, RecordKind, skip_if_tampered};
 
 /// A user's change to their own password or second factor.
 pub(super) struct CredentialChange<'a> {
@@ -152,18 +152,29 @@ impl Token {
         Ok(self.register_login(&store, renewed_login).inspect_err(Error::log).ok())
     }
 
+    /// Lists the users by name. A damaged one is logged and skipped.
     pub fn users(&self) -> Result<Vec<UserInfo>> {
         let store = self.store()?;
         let policy = store.reset_policy()?;
         let mut users = Vec::new();
-        for row in store.load_all(RecordKind::User)? {
-            users.push(self.user_info(policy, store.decrypt_user(&row.record)?));
-        }
+        let ids = store.list(RecordKind::User)?.into_iter().map(|header| header.id).collect();
+        store.load_many(RecordKind::User, ids, &mut |_, row| {
+            let user = skip_if_tampered(row)?.map(|(row, _)| store.decrypt_user(&row.record)).transpose()?;
+            users.extend(user.map(|user| self.user_info(policy, user)));
+            Ok(())
+        })?;
         for id in store.auditor_ids()? {
-            users.extend(store.user(id)?.map(|auditor| self.user_info(policy, auditor)));
+            users.extend(skip_if_tampered(store.user(id))?.map(|auditor| self.user_info(policy, auditor)));
         }
         users.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(users)
+    }
+
+    /// Fails if a user's record is damaged.
+    pub fn check_users(&self) -> Result<()> {
+        let store = self.store()?;
+        store.load_all(RecordKind::User)?;
+        store.auditor_ids()?.into_iter().try_for_each(|id| store.user(id).map(drop))
     }
 
     /// Returns the user with this name, if there is one.

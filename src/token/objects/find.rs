@@ -16,6 +16,7 @@
 //! A search with an empty template decrypts no record, so it knows neither of these, nor who created a public object.
 
 use crate::objects::handles::BUILT_IN_OBJECTS_SESSION;
+use crate::objects::listing::Search;
 use crate::objects::{profile, restrictions, sharing};
 use crate::policy::{self, Operation};
 use crate::records::object::{DecryptedObject, owner_of, source_of};
@@ -170,7 +171,8 @@ impl Token {
             let shared =
                 store.find_ids(RecordKind::Object, &[login.user], &[sharing::shared_object_term()])?;
             let mut ended = HashSet::new();
-            self.decrypt_records(&store, Some(login), shared, &mut |id, opened| {
+            let listing = Search { store: &store, login: Some(login), template: &Template::new() };
+            self.decrypt_records(listing, shared, &mut |id, opened| {
                 ended.extend(opened.is_none().then_some(id));
                 Ok(())
             })?;
@@ -202,19 +204,22 @@ impl Token {
             };
             found.clear();
             let mut missed = Vec::new();
-            // A damaged object is logged and skipped, so that the others are still returned.
             let candidates = self.find_candidate_ids(&store, access, template)?;
             found.try_reserve_exact(candidates.len()).map_err(|_| Error::HostMemory)?;
-            self.decrypt_records(&store, access.login, candidates, &mut |id, cached| match cached
-                .filter(|cached| self.matches(access, &cached.opened, template, sharing_attributes))
-            {
-                Some(cached) => {
-                    let sort_key = SortKey::of(cached.opened.key.object(), || *now);
-                    let group = SearchResultGroup::of(cached, access);
-                    try_push(&mut found, SearchMatch { id, group, row: cached.row, sort_key })
-                }
-                None => try_push(&mut missed, id),
-            })?;
+            self.decrypt_records(
+                Search { store: &store, login: access.login, template },
+                candidates,
+                &mut |id, cached| match cached
+                    .filter(|cached| self.matches(access, &cached.opened, template, sharing_attributes))
+                {
+                    Some(cached) => {
+                        let sort_key = SortKey::of(cached.opened.key.object(), || *now);
+                        let group = SearchResultGroup::of(cached, access);
+                        try_push(&mut found, SearchMatch { id, group, row: cached.row, sort_key })
+                    }
+                    None => try_push(&mut missed, id),
+                },
+            )?;
             if missed.is_empty() || version == Some(store.data_version()?) {
                 break;
             }
@@ -224,6 +229,9 @@ impl Token {
                 break;
             }
             self.refresh_cache(&store)?;
+        }
+        if found.is_empty() {
+            self.check_not_lost_from_index(access, Search { store: &store, login: access.login, template })?;
         }
         Ok(found)
     }

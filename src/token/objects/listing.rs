@@ -9,7 +9,7 @@ use crate::records::object::DecryptedObject;
 use crate::records::shared_cache::{CachedRecord, MAX_CACHED_RECORDS};
 use crate::records::user_keys;
 use crate::{Access, Login, MAX_WRITE_ATTEMPTS, Token, policy};
-use cryptoki_sys::CKA_TRUSTED;
+use cryptoki_sys::*;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,17 +17,73 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
-use strongroom_model::object::{AttributeType, Object, Template, Value};
+use strongroom_model::object::{AttributeType, Object, Template, Value, search};
 use strongroom_model::token::{AttributeResults, ObjectPage};
-use strongroom_store::{BodyKey, BucketCheck, ReadRecords, RecordKind, RecordRow, Store, skip_if_tampered};
+use strongroom_store::{
+    BodyKey, BucketCheck, IndexTerm, ReadRecords, RecordKind, RecordRow, Store, skip_if_tampered,
+};
 
 /// Below this many uncached records, each is loaded individually instead of in a batch.
 const MIN_RECORDS_FOR_BATCH_LOAD: usize = 32;
 
+/// The attributes that many objects share. A template with any other indexed attribute names particular objects.
+const UNSPECIFIC_ATTRIBUTES: [AttributeType; 4] = [CKA_CLASS, CKA_KEY_TYPE, CKA_ISSUER, CKA_APPLICATION];
+
+/// What a caller is looking for, which decides whether a damaged record may be left out.
+#[derive(Clone, Copy)]
+pub(super) struct Search<'a> {
+    pub store: &'a Store,
+    pub login: Option<&'a Arc<Login>>,
+    pub template: &'a Template,
+}
+
+impl Search<'_> {
+    /// A listing goes on without a damaged object. A search that names it fails, even beside intact matches: the caller would
+    /// otherwise create a second key, or take another user's.
+    fn skip_unless_named<T>(self, id: Id, read: Result<Option<T>>) -> Result<Option<T>> {
+        match read {
+            Err(error) if error.is_damage() && self.names(id)? => Err(error),
+            read => skip_if_tampered(read),
+        }
+    }
+
+    fn names(self, id: Id) -> Result<bool> {
+        if self.template.iter().any(|(kind, _)| *kind == CKA_UNIQUE_ID) {
+            return Ok(true);
+        }
+        let Some(terms) = self.specific_terms() else { return Ok(false) };
+        // A search also examines keys that are not indexed under its terms.
+        let scopes = [Id::NONE, self.login.map_or(Id::NONE, |login| login.user)];
+        Ok(self.store.find_ids(RecordKind::Object, &scopes, &terms)?.contains(&id))
+    }
+
+    fn specific_terms(self) -> Option<Vec<IndexTerm>> {
+        let terms = search::search_terms_for_template(self.template);
+        terms.iter().any(|(kind, _)| !UNSPECIFIC_ATTRIBUTES.contains(kind)).then_some(terms)
+    }
+}
+
 impl Token {
+    /// Call this when a search has found nothing. The index misses an object whose search term is damaged, so this fails if
+    /// the search names an object that is known to be damaged.
+    #[cold]
+    pub(super) fn check_not_lost_from_index(&self, access: Access<'_>, search: Search<'_>) -> Result<()> {
+        if search.specific_terms().is_none() {
+            return Ok(());
+        }
+        for row in search.store.read_damaged_objects()? {
+            if let Ok(Some(opened)) = self.decrypt_row(search.store, search.login, &row, false)
+                && matches_readable_attributes(access, &opened.key, Some(&opened), search.template)
+            {
+                return search.store.load(RecordKind::Object, opened.header.id).map(drop);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns one page of attributes of the matching token objects that the caller may see, in no particular order.
     /// The page covers at most `limit` objects whose ids are greater than `after`. Nothing is cached. A damaged object
-    /// is logged and skipped.
+    /// is logged and skipped, unless the template names it.
     pub fn list_objects(
         &self,
         access: Access<'_>,
@@ -62,6 +118,12 @@ impl Token {
                 break;
             }
         }
+        if page.rows.is_empty() {
+            self.check_not_lost_from_index(
+                access,
+                Search { store: &store, login: access.login, template: &plain },
+            )?;
+        }
         Ok(page)
     }
 
@@ -89,9 +151,11 @@ impl Token {
         let load_trust =
             kinds.contains(&CKA_TRUSTED) || template.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
         let mut size = ResultSize::default();
-        store.load_many(RecordKind::Object, ids, &mut |_, row| {
-            let Some((row, _)) = skip_if_tampered(row)? else { return Ok(()) };
-            let Some(opened) = skip_if_tampered(self.decrypt_row(store, access.login, &row, load_trust))?
+        let search = Search { store, login: access.login, template };
+        store.load_many(RecordKind::Object, ids, &mut |id, row| {
+            let Some((row, _)) = search.skip_unless_named(id, row)? else { return Ok(()) };
+            let Some(opened) =
+                search.skip_unless_named(id, self.decrypt_row(store, access.login, &row, load_trust))?
             else {
                 return Ok(());
             };
@@ -114,11 +178,10 @@ impl Token {
     }
 
     /// Decrypts records for the caller and passes each to `on_record`, with `None` if it is gone, damaged or not
-    /// visible to the caller.
+    /// visible to the caller. Fails if the search names a damaged one.
     pub(super) fn decrypt_records(
         &self,
-        store: &Store,
-        login: Option<&Arc<Login>>,
+        search @ Search { store, login, .. }: Search<'_>,
         ids: Vec<Id>,
         on_record: &mut dyn FnMut(Id, Option<&CachedRecord>) -> Result<()>,
     ) -> Result<()> {
@@ -153,13 +216,19 @@ impl Token {
         let check = BucketCheck::StoredElements;
         if uncached.len() < MIN_RECORDS_FOR_BATCH_LOAD {
             let open = |id| {
-                on_record(id, skip_if_tampered(self.open_cached_record(store, login, id, check))?.as_ref())
+                on_record(
+                    id,
+                    search.skip_unless_named(id, self.open_cached_record(store, login, id, check))?.as_ref(),
+                )
             };
             return uncached.into_iter().try_for_each(open);
         }
         store.load_many(RecordKind::Object, uncached, &mut |id, stored| {
-            let Some((stored, row)) = skip_if_tampered(stored)? else { return on_record(id, None) };
-            let Some(opened) = skip_if_tampered(self.decrypt_row(store, login, &stored, true))? else {
+            let Some((stored, row)) = search.skip_unless_named(id, stored)? else {
+                return on_record(id, None);
+            };
+            let Some(opened) = search.skip_unless_named(id, self.decrypt_row(store, login, &stored, true))?
+            else {
                 return on_record(id, None);
             };
             let has_own_data_key = stored

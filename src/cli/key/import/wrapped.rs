@@ -120,7 +120,7 @@ impl WrappedKeyImport<'_> {
             session.create([public], [])?;
         }
         if !found.present {
-            warn_duplicate_label(session, &found.label)?;
+            warn_duplicate_label(session, &found.label);
         }
         warn_of_unsuitable_parent(session, self.unwrapping, self.name);
         let id = hex(&found.id.unwrap_or_default());
