@@ -14,6 +14,7 @@ pub mod cli;
 pub mod clock;
 pub mod cloudhsm;
 pub mod conversation;
+pub mod damage;
 pub mod derivation;
 pub mod descriptor_reuse;
 pub mod etcd;

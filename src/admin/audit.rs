@@ -35,13 +35,17 @@ impl Execute<VerifyAuditLog> for Host<'_> {
 
 impl Execute<PruneAuditLog> for Host<'_> {
     fn execute(&mut self, request: PruneAuditLog) -> CommandResult {
-        let PruneAuditLog { before, first, tip: (sequence, hash), digest } = request;
+        let PruneAuditLog { before, first, tip: (sequence, hash), digest, damaged } = request;
         // The time is compared as text, and is recorded in the log.
         let before = humantime::parse_rfc3339(&before)
             .map(strongroom_model::audit::format_audit_timestamp)
             .map_err(|_| Error::ArgumentsBad.because("`before` is not a time in RFC 3339 format"))?;
         let export = ExportProof { first, tip: AuditTip { sequence, hash }, digest };
-        let pruned = self.token.prune_audit_log(self.access(), &before, &export).map_err(|error| {
+        let pruned = match damaged == Some(true) {
+            true => self.token.prune_damaged_audit_log(self.access(), &export),
+            false => self.token.prune_audit_log(self.access(), &before, &export),
+        };
+        let pruned = pruned.map_err(|error| {
             error.explain(|code| match code {
                 // The token's reason says what to do.
                 Code::ActionProhibited => Failure::new("The audit log was not pruned."),

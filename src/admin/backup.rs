@@ -14,6 +14,7 @@ use strongroom_protocol::admin::requests::backup::{
 };
 use strongroom_protocol::admin::requests::encode;
 use strongroom_token::Access;
+use strongroom_token::backup::Completeness;
 
 /// The number of a backup's bytes in one chunk.
 const CHUNK_DATA_LENGTH: u64 = 128 << 10;
@@ -25,8 +26,11 @@ impl Execute<CreateBackup> for Host<'_> {
         recipients.extend(request.passphrase.map(Recipient::Passphrase));
         let (token, officer, session) = (self.token, self.acting()?, self.session);
         let access = Access { login: Some(&officer), write: true, session };
-        let staged = self
-            .with_progress(|progress| token.stage_backup(access, &recipients, SystemTime::now(), progress))?;
+        let completeness =
+            if request.partial == Some(true) { Completeness::IfPossible } else { Completeness::Required };
+        let staged = self.with_progress(|progress| {
+            token.stage_backup(access, &recipients, completeness, SystemTime::now(), progress)
+        })?;
         let staged = staged.map_err(build_staging_error)?;
         let (bytes, records) = (staged.bytes, staged.records);
         let file = token.release_backup(access, staged).map_err(build_staging_error)?;
@@ -66,7 +70,8 @@ pub fn build_backup_creation_error(error: Error) -> Failure {
              for the audit entry."
         }
         Code::DeviceError => {
-            "run `strongroom verify` to find out what is wrong with the token; no backup file was left behind."
+            "run `strongroom verify` to find out what is wrong with the token; no backup file was left behind. \
+             `strongroom backup create --partial` saves all that is intact. In a cluster, back up another member."
         }
         Code::UserNotLoggedIn => {
             "specify the user with --user NAME; scheduled backups must be encrypted for a recovery key."

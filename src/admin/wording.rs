@@ -2,7 +2,7 @@
 
 use crate::{Failure, failure};
 use std::path::Path;
-use strongroom_base::error::{Code, Error};
+use strongroom_base::error::{Cause, Code, Error};
 use strongroom_base::hint::{Hint, hint};
 use strongroom_base::path::quoted;
 
@@ -71,8 +71,10 @@ pub fn format_move_aside(token: &Path) -> String {
 
 /// Builds the error for a token that cannot be opened or read. The token logs the underlying cause separately.
 pub fn build_unusable_token_error(token: &strongroom_token::Token, error: Error) -> Failure {
+    let has_damaged_record = error.is(Cause::DamagedRecord);
     error.explain(|code| {
         let next = match code {
+            _ if has_damaged_record => code.remedy().into(),
             Code::DeviceError => advise_on_damaged_token(token),
             _ => "run `strongroom doctor` to check the token's file and seal key.".into(),
         };

@@ -95,6 +95,9 @@ pub(crate) enum AuditCommand {
         /// On a client, export the log of each member of the cluster to MEMBER.jsonl, in the directory that --out names.
         #[arg(long, requires = "output", conflicts_with = "from")]
         all_members: bool,
+        /// If the log is damaged, skip the entries that cannot be read.
+        #[arg(long, conflicts_with = "all_members")]
+        partial: bool,
     },
     /// Verify the audit log: detects removed, altered, reordered and forged entries.
     Verify {
@@ -113,8 +116,11 @@ pub(crate) enum AuditCommand {
     /// Remove old entries that have been exported, up to a checkpoint. Needs an officer.
     Prune {
         /// Remove what is older than this: 2026-01-01T00:00:00Z, or 90d for ninety days ago.
-        #[arg(long)]
-        before: String,
+        #[arg(long, required_unless_present = "damaged")]
+        before: Option<String>,
+        /// Accept the gaps of a damaged log: remove all that `audit export --partial` has exported, and record the damage.
+        #[arg(long, conflicts_with = "before")]
+        damaged: bool,
         /// An export file that contains the entries to be removed.
         #[arg(long, value_name = "FILE")]
         exported: PathBuf,
@@ -139,7 +145,11 @@ impl Run for AuditCommand {
             AuditCommand::Export { output: Some(directory), all_members: true, .. } => {
                 export_members(context, directory)
             }
-            AuditCommand::Export { output, from, .. } => export_log(context, *from, output.as_deref()),
+            AuditCommand::Export { output, from, partial, .. } => export_log(
+                context,
+                ExportAuditLog { from: *from, partial: partial.then_some(true) },
+                output.as_deref(),
+            ),
             AuditCommand::Verify { export: Some(path), key, .. } => {
                 verify_file(context, path, key.as_deref())
             }
@@ -147,7 +157,9 @@ impl Run for AuditCommand {
                 verify_members(context, against.as_deref())
             }
             AuditCommand::Verify { against, .. } => verify_log(context, against.as_deref()),
-            AuditCommand::Prune { before, exported } => prune_log(context, parse_time(before)?, exported),
+            AuditCommand::Prune { before, damaged, exported } => {
+                prune_log(context, parse_time(before.as_deref().unwrap_or("now"))?, *damaged, exported)
+            }
             AuditCommand::Key => {
                 Ok(Output::text(pem::encode_ed25519_public_key(&describe_log(context)?.key)))
             }
@@ -202,13 +214,13 @@ fn split_utc_offset(text: &str) -> Option<(&str, i64)> {
 
 const WRITE_BUFFER_LENGTH: usize = 64 << 10;
 
-fn export_log(context: &mut Context, from: u64, output: Option<&Path>) -> CommandResult {
+fn export_log(context: &mut Context, request: ExportAuditLog, output: Option<&Path>) -> CommandResult {
     context.authorize::<ExportAuditLog>(false)?;
     context.name_answering_host()?;
     match output {
-        Some(path) => export_to_file(context, from, path)?,
+        Some(path) => export_to_file(context, request, path)?,
         None => {
-            write_export(context, from, &mut io::stdout(), &"standard output", io::stdout().is_terminal())?
+            write_export(context, request, &mut io::stdout(), &"standard output", io::stdout().is_terminal())?
         }
     };
     Ok(Output::silent())
@@ -230,29 +242,34 @@ fn export_members(context: &mut Context, directory: &Path) -> CommandResult {
                 .hint("specify another directory with --out.")
         })?;
         let path = export_path(directory, member);
-        let ExportedEntries { entries, first, last } = export_to_file(context, 1, &path)?;
+        let ExportedEntries { entries, first, last } =
+            export_to_file(context, ExportAuditLog { from: 1, partial: None }, &path)?;
         Ok(ExportRow { member: member.to_owned(), file: path.display().to_string(), entries, first, last })
     })?;
     survey.conclude()
 }
 
-fn export_to_file(context: &mut Context, from: u64, path: &Path) -> Result<ExportedEntries, Failure> {
+fn export_to_file(
+    context: &mut Context,
+    request: ExportAuditLog,
+    path: &Path,
+) -> Result<ExportedEntries, Failure> {
     let mut file = NewFile::create(path, FileSensitivity::Secret)?;
-    let exported = write_export(context, from, &mut file, &path.display(), false)?;
+    let exported = write_export(context, request, &mut file, &path.display(), false)?;
     file.commit().map(|()| exported)
 }
 
 /// Writes the lines as they are stored, except that a terminal gets no control characters.
 fn write_export(
     context: &mut Context,
-    from: u64,
+    request: ExportAuditLog,
     out: &mut dyn Write,
     name: &dyn Display,
     is_terminal: bool,
 ) -> Result<ExportedEntries, Failure> {
     let mut out = BufWriter::with_capacity(WRITE_BUFFER_LENGTH, out);
     let incomplete = |error| failure!("{name}: {error}; the export is not complete.");
-    let exported = receive_lines(context, ExportAuditLog { from }, |line| {
+    let exported = receive_lines(context, request, |line| {
         let written = match is_terminal {
             true => out.write_all(printable_lines(&String::from_utf8_lossy(line)).as_bytes()),
             false => out.write_all(line),
@@ -262,20 +279,30 @@ fn write_export(
     out.flush().map(|()| exported).map_err(incomplete)
 }
 
-fn prune_log(context: &mut Context, before: String, exported: &Path) -> CommandResult {
+fn prune_log(context: &mut Context, before: String, is_damaged: bool, exported: &Path) -> CommandResult {
     let export = open_export(exported)?;
     context.authorize::<PruneAuditLog>(false)?;
     context.name_answering_host()?;
     let log = describe_log(context)?;
-    let ExportProof { first, tip, digest } =
-        ExportProof::from_export(export, log.key, log.first).map_err(|error| {
-            error.explain(|code| match code {
-                Code::ActionProhibited => Failure::new("The audit log was not pruned.")
-                    .hint("export the entries first with `strongroom audit export --out FILE`."),
-                _ => code.into(),
-            })
-        })?;
-    context.administer(PruneAuditLog { before, first, tip: (tip.sequence, tip.hash), digest })
+    let proof = match is_damaged {
+        // The host compares the export with its log, and finds the faults itself.
+        true => ExportProof::from_export_with_faults(export, log.key, log.first).map(|(proof, _)| proof),
+        false => ExportProof::from_export(export, log.key, log.first),
+    };
+    let ExportProof { first, tip, digest } = proof.map_err(|error| {
+        error.explain(|code| match code {
+            Code::ActionProhibited => Failure::new("The audit log was not pruned.")
+                .hint("export the entries first with `strongroom audit export --out FILE`."),
+            _ => code.into(),
+        })
+    })?;
+    context.administer(PruneAuditLog {
+        before,
+        first,
+        tip: (tip.sequence, tip.hash),
+        digest,
+        damaged: is_damaged.then_some(true),
+    })
 }
 
 /// The result of `audit verify`.
@@ -326,7 +353,7 @@ impl VerifyReport {
             return Ok(self);
         }
         let failure = failure!("The audit log failed verification: {}.", self.summary())
-            .hint("compare the audit log with an earlier export or with the system log.");
+            .hint("compare the audit log with an earlier export or with the system log. For a token's own log, `strongroom verify` says how to go on.");
         Err(self.faults.iter().fold(failure, |failure, fault| failure.because(format!("FAULT  {fault}"))))
     }
 

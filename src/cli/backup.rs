@@ -82,7 +82,7 @@ pub(crate) struct List {
     /// The same as --folder.
     #[arg(hide = true, conflicts_with = "folder")]
     place: Option<PathBuf>,
-    /// Fail if a backup is damaged, or if there is none.
+    /// Fail if a backup is damaged, or if none is complete.
     #[arg(long)]
     check: bool,
 }
@@ -97,6 +97,9 @@ impl Run for List {
             false => format!("These files cannot be restored: {}.", names.join(", ")),
             true if self.check && rows.is_empty() => {
                 "There is no file whose name ends in .strongroom-backup.".into()
+            }
+            true if self.check && rows.iter().all(|row| row["state"] == "partial") => {
+                "No backup is complete.".into()
             }
             true => return Ok(output),
         };

@@ -30,6 +30,9 @@ pub fn run_agent(
     monitor.map(|address| metrics_endpoint::serve(address, source)).transpose()?;
     service_log::start_service_log();
     migrate_log_in_background(token);
+    // The check begins once the file is open. If it does not open, `run` says why.
+    let _ = token.store();
+    crate::damage_check::check_in_background(token);
     sync::run(token, config, &service, is_standby).map_err(|error| error.explain(|code| match code {
         Code::ActionProhibited if token.was_removed_from_cluster().unwrap_or(false) => {
             Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").hint(

@@ -2,6 +2,7 @@
 //! a host. It parses no arguments. It is never linked into the library, because it handles signals.
 
 pub mod agent;
+mod damage_check;
 pub mod kms;
 pub mod serve;
 pub mod service_log;

@@ -133,6 +133,7 @@ fn open_tokens(server: &'static Server) {
             Some(Ok(())) if token.config().cluster.is_some() => migrate_log_in_background(token),
             Some(Ok(())) => {}
         }
+        crate::damage_check::check_in_background(token);
         if token.config().syncs_in_background() {
             cluster_sync().start(token.config());
         }

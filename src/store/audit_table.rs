@@ -4,7 +4,7 @@
 use super::connection::sql_error;
 use super::digest::StateRow;
 use super::{Store, StoreKeys, WriteTransaction, encryption};
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::{Connection, ErrorCode, OptionalExtension, params};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::audit::AuditTip;
 
@@ -31,14 +31,25 @@ impl WriteTransaction<'_> {
     pub fn append_audit_line(&mut self, line: Vec<u8>) -> Result<()> {
         self.check_state()?;
         let tip = self.state.log.advance(&line);
-        let mut statement =
-            self.connection.prepare_cached("INSERT INTO audit VALUES (?, ?)").map_err(sql_error)?;
-        statement
-            .execute(params![
-                tip.sequence as i64,
-                encryption::encrypt_audit_line(self.keys, tip.sequence, &line)?
-            ])
-            .map_err(sql_error)?;
+        let row =
+            params![tip.sequence as i64, encryption::encrypt_audit_line(self.keys, tip.sequence, &line)?];
+        let insert = |query| self.connection.prepare_cached(query)?.execute(row);
+        match insert("INSERT INTO audit VALUES (?, ?)") {
+            // An earlier line whose number was damaged must not stop all writes. A line that decrypts here shows that the
+            // state row was rolled back.
+            Err(error)
+                if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation)
+                    && self.read_audit_line(tip.sequence)?.is_none() =>
+            {
+                log::warn!(
+                    "entry {} of the audit log replaces an unreadable row with its number",
+                    tip.sequence
+                );
+                insert("INSERT OR REPLACE INTO audit VALUES (?, ?)")
+            }
+            inserted => inserted,
+        }
+        .map_err(sql_error)?;
         self.state.log = tip;
         self.audit_lines.push(line);
         Ok(())
@@ -49,9 +60,22 @@ impl WriteTransaction<'_> {
         read_audit_line(self.connection, self.keys, sequence)
     }
 
-    /// Deletes the audit lines up to and including `upto`, and returns their count.
+    /// Deletes the audit lines up to and including `upto`, and returns their count. Also deletes a line whose damaged
+    /// number puts it after the end of the log.
     pub fn remove_audit_lines(&mut self, upto: u64) -> Result<u64> {
         StateRow::load(self.connection, self.keys)?;
+        let mut beyond_end =
+            self.connection.prepare("SELECT sequence FROM audit WHERE sequence > ?").map_err(sql_error)?;
+        let beyond_end = beyond_end
+            .query_map([self.state.log.sequence as i64], |row| row.get(0))
+            .and_then(Iterator::collect::<rusqlite::Result<Vec<i64>>>);
+        for sequence in beyond_end.map_err(sql_error)? {
+            if self.read_audit_line(sequence as u64)?.is_none() {
+                self.connection
+                    .execute("DELETE FROM audit WHERE sequence = ?", [sequence])
+                    .map_err(sql_error)?;
+            }
+        }
         let removed = self.connection.execute("DELETE FROM audit WHERE sequence <= ?", params![upto as i64]);
         self.removed = true;
         removed.map(|lines| lines as u64).map_err(sql_error)

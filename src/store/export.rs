@@ -57,6 +57,7 @@ pub struct ExportVerifier {
     sums: BTreeMap<u16, DigestSum>,
     records: u64,
     log: AuditTip,
+    has_audit_gaps: bool,
 }
 
 impl ExportVerifier {
@@ -67,7 +68,19 @@ impl ExportVerifier {
         let state = StateRow::parse(&identity.state, &keys)?.ok_or_else(|| {
             Error::DeviceError.because("the exported token state fails authentication: it was altered")
         })?;
-        Ok(ExportVerifier { keys, state, sums: BTreeMap::new(), records: 0, log: AuditTip::default() })
+        Ok(ExportVerifier {
+            keys,
+            state,
+            sums: BTreeMap::new(),
+            records: 0,
+            log: AuditTip::default(),
+            has_audit_gaps: false,
+        })
+    }
+
+    /// For an export that says that it lacks audit lines.
+    pub fn allow_audit_gaps(&mut self) {
+        self.has_audit_gaps = true;
     }
 
     /// The expected number of records.
@@ -95,7 +108,8 @@ impl ExportVerifier {
 
     /// Verifies and decrypts the next audit line.
     pub fn verified_audit_line(&mut self, sequence: u64, body: &[u8]) -> Result<Vec<u8>> {
-        let next = is_next_sequence(self.log, sequence);
+        let next =
+            is_next_sequence(self.log, sequence) || self.has_audit_gaps && sequence > self.log.sequence;
         let line = encryption::decrypt_audit_line(&self.keys, sequence, body).filter(|_| next);
         let line = line.ok_or_else(|| {
             Error::DeviceError.because(format_args!("entry {sequence} of the audit log was altered"))
@@ -122,7 +136,7 @@ impl ExportVerifier {
     /// Checks that the exported records and audit log were complete and unaltered, by comparing them with the token's
     /// authenticated state. Returns `DeviceError` otherwise.
     pub fn finish(self) -> Result<()> {
-        if self.log != self.state.log {
+        if self.log != self.state.log && !self.has_audit_gaps {
             return Err(
                 Error::DeviceError.because("the end of the audit log does not match the token's state")
             );
@@ -319,7 +333,8 @@ pub(super) fn read_search_terms(connection: &Connection, object: Id) -> Result<V
 impl WriteTransaction<'_> {
     /// Deletes all records but keeps the audit log. Other processes then discard their caches.
     pub fn delete_all_records(&mut self) -> Result<()> {
-        for table in ["records", "keys", "terms", "digest", "changes"] {
+        super::format::create_list_table(self.connection)?;
+        for table in ["records", "keys", "terms", "digest", "lists", "changes"] {
             self.connection.execute(&format!("DELETE FROM {table}"), []).map_err(sql_error)?;
         }
         // Leave a gap in the change log's sequence, which forces every process to reload everything.
@@ -346,10 +361,10 @@ impl WriteTransaction<'_> {
         self.insert_keys_and_terms(row)
     }
 
-    /// Imports the next exported audit line unchanged.
+    /// Imports an exported audit line unchanged. An [`ExportVerifier`] decides whether lines may be missing before it.
     pub fn import_audit_line(&mut self, sequence: u64, body: &[u8]) -> Result<()> {
         let line = encryption::decrypt_audit_line(self.keys, sequence, body)
-            .filter(|_| is_next_sequence(self.state.log, sequence))
+            .filter(|_| sequence > self.state.log.sequence)
             .ok_or_else(|| {
                 Error::DeviceError.because(format_args!("audit log entry {sequence} cannot be decrypted"))
             })?;
@@ -358,6 +373,12 @@ impl WriteTransaction<'_> {
         statement.execute(params![sequence as i64, body]).map_err(sql_error)?;
         self.state.log = AuditTip { sequence: sequence - 1, ..self.state.log }.advance(&line);
         Ok(())
+    }
+
+    /// Ends an imported log where the exported one ended, so that lines which are missing there stay missing.
+    pub fn end_imported_audit_log(&mut self, tip: AuditTip) -> Result<()> {
+        self.state.log = tip;
+        self.state.save(self.connection, self.keys)
     }
 
     /// Returns whether the file now has the digest root and record count recorded in `identity`.

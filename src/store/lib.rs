@@ -48,6 +48,7 @@ mod new_file;
 mod open_buckets;
 mod opening;
 mod outbox;
+mod partial_export;
 mod preview;
 pub mod process_lock;
 mod provider;
@@ -104,6 +105,7 @@ pub use location::{
 };
 pub use new_file::{create_directory, create_file, open_side_file, read_side_file};
 pub use outbox::{OutboxMark, OutboxPriority};
+pub use partial_export::{ExportGaps, PartialExportVisitor};
 pub use provider::{
     SealProvider, check_key_material, explain_kubernetes_mode, forbidden_mode_bits, passphrase,
 };

@@ -8,6 +8,7 @@
 //!   payload encoding).
 //! * Reading: `contents` verifies a backup, and `origin` determines which host created it.
 //! * Operations: `create`, `restore`, `merge` (into a cluster) and `schedule`. `last` records the last completed backup.
+//! * `writer` writes the rows of a new backup, and `gaps` decides about what a damaged token lacks.
 //! * `survivors` lists what a restore must not undo, and `notices` reports the result.
 
 mod active_versions;
@@ -18,6 +19,7 @@ pub(crate) mod decoders;
 mod details;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod gaps;
 mod key_slots;
 mod merge;
 mod namesakes;
@@ -34,9 +36,10 @@ mod survivors;
 mod tests;
 mod two_person;
 mod versions;
+mod writer;
 
 pub use contents::{BackupContents, verify_backup_file};
-pub use create::{BackupDestination, CreatedBackup, StagedBackup};
+pub use create::{BackupDestination, Completeness, CreatedBackup, StagedBackup};
 pub use decoders::UndecodableRecord;
 pub use details::RestoredObject;
 pub use namesakes::Namesake;

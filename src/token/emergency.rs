@@ -31,16 +31,17 @@ fn load_closed_key(records: &impl ReadRecords, id: Id) -> Result<RecordHeader> {
 
 impl Token {
     /// Turns the officers' quorum off without its approval. Requires an officer. Fails with `ArgumentsBad` if there is
-    /// none.
+    /// none. On a single host, it also replaces a damaged record of the approvers by an empty one.
     ///
     /// In a cluster, this and the other remedies take effect here even without the majority, and then fail with `Pending`.
     pub fn force_quorum_off(&self, access: Access<'_>) -> Result<()> {
         self.write_remedy_as_officer("quorum-off", access, |change| {
+            // A member repairs the record from its cluster.
+            let was_damaged = change.member_id().is_none() && Registry::clear_if_damaged(change)?;
             let mut registry = Registry::load(change)?;
-            registry
-                .quorum
-                .take()
-                .ok_or_else(|| Error::ArgumentsBad.because("the token has no officers' quorum"))?;
+            if registry.quorum.take().is_none() && !was_damaged {
+                return Err(Error::ArgumentsBad.because("the token has no officers' quorum"));
+            }
             registry.generation += 1;
             registry.save(change)?;
             Ok(PendingAuditEntry::of(Event::QuorumChanged).detail("needs", "off"))

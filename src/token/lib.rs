@@ -12,6 +12,7 @@ pub mod audit;
 mod audit_log;
 pub mod backup;
 pub mod cluster;
+pub mod damage;
 mod emergency;
 pub mod inventory;
 mod log_migration;
@@ -29,6 +30,7 @@ mod seal;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod verify;
 pub mod write_tokens;
 
 pub use crate::accounts::clients::ClientCache;
@@ -62,7 +64,6 @@ pub use objects::{idempotency, profile};
 pub use open_check::OpenFailure;
 pub use record_import::ImportOutcome;
 pub use records::client::Client;
-use records::host;
 pub use records::login::Login;
 pub use records::resets::ShareholderStatus;
 use records::shared_cache::SharedCaches;
@@ -78,7 +79,7 @@ use strongroom_model::config::{AllowedSwitches, SlotConfig};
 use strongroom_model::token::{Handle, Role, TokenDetails};
 pub use strongroom_store::SealState;
 pub use strongroom_store::sync_time::boot_id;
-use strongroom_store::{IntegrityReport, ReadRecords, Store};
+use strongroom_store::{ReadRecords, Store};
 
 /// The login and the session that a call comes from.
 #[derive(Clone, Copy)]
@@ -415,34 +416,6 @@ impl Token {
     pub fn close_permanently(&self) {
         self.close();
         *self.lock_handles_for_change() = HandleTable::empty();
-    }
-
-    /// Verifies all records and the audit log against the token's digests. Runs under the host's own identity (the
-    /// appliance user), so it needs no login. `progress` receives the number of records checked so far and the total.
-    pub fn verify(&self, progress: &mut dyn FnMut(u64, u64)) -> Result<IntegrityReport> {
-        let store = self.store()?;
-        let host = Login::for_appliance_user(&store)?;
-        let access = Access { login: Some(&host), write: false, session: 0 };
-        policy::may_manage(access, policy::Operation::CheckState)?;
-        let mut report = store.verify_with_progress(progress)?;
-        if report.faults.is_empty() {
-            report
-                .faults
-                .extend(backup::decoders::find_undecodable_records(&store)?.iter().map(ToString::to_string));
-        }
-        if host::load_host_identity(&store).inspect_err(Error::log).is_err() {
-            report.faults.push("this host's identity key (appliance user, AU) was altered".to_owned());
-        }
-        match objects::restrictions::find_unreadable(&*store).inspect_err(Error::log) {
-            Ok(keys) => report.faults.extend(keys.iter().map(describe_unreadable_restrictions)),
-            // An altered record has been reported.
-            Err(_) if !report.faults.is_empty() => {}
-            Err(_) => report.faults.push("a later release has written some keys' restrictions".to_owned()),
-        }
-        let log = self.verify_audit_log(None)?.chain_report;
-        report.audit_entries = log.entries;
-        report.faults.extend(log.faults.into_iter().map(|fault| format!("audit log: {fault}")));
-        Ok(report)
     }
 
     /// Returns whether the token file exists, even if it is unusable.

@@ -6,12 +6,13 @@ use crate::audit_log::entries::for_each_line;
 use crate::audit_log::read::matches_saved_log_tip;
 use crate::log_migration::Migration;
 use crate::records::login::check_login_valid;
+use crate::records::marks::Mark;
 use crate::transaction::WriteDurability;
 use crate::{Access, Token, policy};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::acts;
 use strongroom_model::audit::{ExportProof, build_prune_error};
-use strongroom_store::{Store, WriteTransaction};
+use strongroom_store::{KnownDamage, Store, WriteTransaction};
 
 /// The result of pruning the audit log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -19,6 +20,14 @@ pub struct AuditPruneResult {
     pub removed: u64,
     /// The sequence number of the first remaining entry: a checkpoint, whose signature covers all earlier entries.
     pub first: u64,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum PruneReason<'a> {
+    /// The entries are older than this time.
+    Older(&'a str),
+    /// The log has these faults. Other entries could have been put in place of all that precede the last one.
+    Damaged(&'a [String]),
 }
 
 impl Token {
@@ -35,7 +44,9 @@ impl Token {
         let store = self.store()?;
         let verified = self.verify_audit_log(Some(export.tip))?;
         if let Some(fault) = verified.chain_report.faults.first() {
-            return Err(build_prune_error(format_args!("the audit log failed verification: {fault}")));
+            return Err(build_prune_error(format_args!(
+                "the audit log failed verification: {fault}; `strongroom verify` says what to do"
+            )));
         }
         if verified.contains_remembered != Some(true) {
             return Err(build_prune_error(
@@ -66,7 +77,47 @@ impl Token {
                 }
             }));
         };
-        self.remove_exported_entries(access, &store, before, first, export.tip)
+        self.remove_exported_entries(access, &store, PruneReason::Older(before), first, export.tip)
+    }
+
+    /// Accepts the faults of a damaged log, by pruning all of it up to the checkpoint that ends `export`. The export must
+    /// have every entry that can be read. The approval, the entry of the pruning and a mark all record the damage.
+    pub fn prune_damaged_audit_log(
+        &self,
+        access: Access<'_>,
+        export: &ExportProof,
+    ) -> Result<AuditPruneResult> {
+        policy::may_manage(access, policy::Operation::PruneLog)?;
+        let store = self.store()?;
+        let faults = self.verify_audit_log(None)?.chain_report.faults;
+        if faults.is_empty() {
+            return Err(build_prune_error("the audit log is not damaged; prune it with --before"));
+        }
+        let last =
+            store.audit_lines(export.tip.sequence, 1)?.pop().and_then(|(_, line)| AuditEntry::parse(&line?));
+        if last.is_none_or(|entry| entry.event != Event::Checkpoint.name())
+            || digest_lines(&store, export.tip.sequence)? != export.digest
+        {
+            return Err(build_prune_error(
+                "the export does not contain all readable entries of this audit log; export it again with --partial",
+            ));
+        }
+        let pruned = self.remove_exported_entries(
+            access,
+            &store,
+            PruneReason::Damaged(&faults),
+            export.tip,
+            export.tip,
+        )?;
+        let is_still_damaged =
+            !self.verify_audit_log(None).is_ok_and(|log| log.chain_report.faults.is_empty());
+        KnownDamage::update(self.path(), |known| known.audit_log = is_still_damaged);
+        Ok(pruned)
+    }
+
+    /// Returns how often the faults of an audit log were accepted, at any host.
+    pub fn accepted_audit_gap_count(&self) -> Result<u64> {
+        Mark::AuditGaps.read(&*self.store()?)
     }
 
     /// Deletes all audit entries before the checkpoint `first`. `exported` identifies the last exported entry. Returns
@@ -75,7 +126,7 @@ impl Token {
         &self,
         access: Access<'_>,
         store: &Store,
-        before: &str,
+        reason: PruneReason<'_>,
         first: AuditTip,
         exported: AuditTip,
     ) -> Result<AuditPruneResult> {
@@ -90,12 +141,21 @@ impl Token {
             }
             let checkpoint =
                 change.read_audit_line(first.sequence)?.and_then(|line| AuditEntry::parse(&line));
-            self.require_officers_approval(change, access.login, || {
-                acts::AUDIT_PRUNE.with(&[&upto, &checkpoint.map(|entry| entry.time).unwrap_or_default()])
-            })?;
+            let until = checkpoint.map(|entry| entry.time).unwrap_or_default();
+            let act = acts::AUDIT_PRUNE.with(&[&upto, &until]);
+            let audit_entry = PendingAuditEntry::of(Event::AuditPruned).detail("upto", upto);
+            let (act, audit_entry) = match reason {
+                PruneReason::Older(before) => (act, audit_entry.detail("before", before)),
+                PruneReason::Damaged(faults) => (
+                    act.with_each("unverifiable because", faults),
+                    audit_entry.detail("before", until).detail("unverifiable", faults.join("; ")),
+                ),
+            };
+            self.require_officers_approval(change, access.login, || act)?;
+            if matches!(reason, PruneReason::Damaged(_)) {
+                Mark::AuditGaps.increment(change)?;
+            }
             let removed = change.remove_audit_lines(upto)?;
-            let audit_entry =
-                PendingAuditEntry::of(Event::AuditPruned).detail("upto", upto).detail("before", before);
             change.audit(access.login, audit_entry.detail("exported", exported.sequence))?;
             Ok(AuditPruneResult { removed, first: first.sequence })
         })
@@ -106,8 +166,8 @@ impl Token {
 fn digest_lines(store: &Store, last: u64) -> Result<[u8; 32]> {
     let mut digest = [0; 32];
     for_each_line(store, 1, |sequence, line| {
-        if sequence <= last {
-            digest = ExportProof::extend_digest(&digest, line.unwrap_or_default());
+        if let Some(line) = line.filter(|_| sequence <= last) {
+            digest = ExportProof::extend_digest(&digest, line);
         }
         Ok(sequence < last)
     })?;

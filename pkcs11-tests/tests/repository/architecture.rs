@@ -26,7 +26,7 @@ const LAYERS: &[(&str, &str)] = &[
 ];
 
 /// `transaction` is not listed: every layer writes through it, and it runs the checks of `approvals` before a commit.
-const TOKEN_LAYERS: &str = "emergency inventory seal pruning > backup > cluster > quorum > log_migration record_import \
+const TOKEN_LAYERS: &str = "emergency inventory seal pruning verify > backup > cluster damage > quorum > log_migration record_import \
                             > accounts > resets > objects > approvals > audit_log > replica > policy > records > audit";
 
 const KEY_COMMANDS: &str = "cli/key";

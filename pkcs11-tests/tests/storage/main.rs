@@ -5,6 +5,7 @@ mod backup;
 mod backup_concurrency;
 mod backup_crash;
 mod crash_consistency;
+mod damage_sweep;
 mod damaged_files;
 mod file_access;
 mod multi_process;

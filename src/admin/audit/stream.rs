@@ -78,13 +78,23 @@ impl Execute<ExportAuditLog> for Host<'_> {
         let (end, token) = (sign_log(self)?, self.token);
         let find_start = || token.audit_log_range().map(|log| *log.start()).map_err(build_read_error);
         let (start, mut sent) = (find_start()?, ExportedEntries::default());
-        EntryStream::new(self).send_selected(request.from..=end, |entry| {
-            if sent.entries == 0 {
-                sent.first = entry.sequence;
-            }
-            (sent.entries, sent.last) = (sent.entries + 1, entry.sequence);
-            true
-        })?;
+        let skips_damage = request.partial == Some(true);
+        if skips_damage {
+            let faults = token.verify_audit_log(None).map_err(build_read_error)?.chain_report.faults;
+            faults
+                .iter()
+                .for_each(|fault| self.notice(format!("Warning: the audit log is damaged: {fault}.")));
+        }
+        EntryStream { skips_damage, ..EntryStream::new(self) }.send_selected(
+            request.from..=end,
+            |entry| {
+                if sent.entries == 0 {
+                    sent.first = entry.sequence;
+                }
+                (sent.entries, sent.last) = (sent.entries + 1, entry.sequence);
+                true
+            },
+        )?;
         // Any other cause of missing entries is tampering, and the export is evidence of it.
         let expected = end.saturating_add(1).saturating_sub(request.from.max(start));
         if sent.entries < expected && find_start()? > start {
@@ -140,7 +150,7 @@ fn find_namesake(named: &AuditUserFilter, entry: &AuditEntry) -> Option<String> 
 fn build_read_error(error: Error) -> Failure {
     error.explain(|code| {
         failure!("The rest of the audit log cannot be read ({code}).")
-            .hint("run `strongroom audit verify` to find out what is wrong with the audit log.")
+            .hint("run `strongroom audit verify` to find out what is wrong with the audit log. `strongroom audit export --partial` writes all readable entries.")
     })
 }
 
@@ -149,11 +159,12 @@ struct EntryStream<'a, 'host> {
     host: &'a mut Host<'host>,
     pending: Vec<u8>,
     last_sent: Instant,
+    skips_damage: bool,
 }
 
 impl<'a, 'host> EntryStream<'a, 'host> {
     fn new(host: &'a mut Host<'host>) -> Self {
-        EntryStream { host, pending: Vec::new(), last_sent: Instant::now() }
+        EntryStream { host, pending: Vec::new(), last_sent: Instant::now(), skips_damage: false }
     }
 
     /// Sends the entries in `range` that `select` accepts. Returns the number after the last entry that was read. If an
@@ -168,14 +179,19 @@ impl<'a, 'host> EntryStream<'a, 'host> {
         }
         let (token, login, mut sent) = (self.host.token, self.host.login.clone(), Ok(()));
         let access = Access { login: login.as_ref(), write: true, session: self.host.session };
-        let read = token.read_audit_log(access, *range.start(), |entry, line| {
+        let skips_damage = self.skips_damage;
+        let visit = |entry: AuditEntry, line: &[u8]| {
             if entry.sequence <= *range.end() && select(&entry) {
                 self.pending.extend_from_slice(line);
                 self.pending.push(b'\n');
             }
             sent = if self.pending.len() >= CHUNK_LENGTH { self.flush() } else { self.keep_alive() };
             sent.is_ok() && entry.sequence < *range.end()
-        });
+        };
+        let read = match skips_damage {
+            true => token.read_intact_audit_entries(access, *range.start(), visit),
+            false => token.read_audit_log(access, *range.start(), visit),
+        };
         sent?;
         if !self.pending.is_empty() {
             self.flush()?;

@@ -6,6 +6,8 @@ use crate::context::{Context, Run};
 use crate::output::{CommandResult, Output};
 use serde_json::json;
 use std::path::{Path, PathBuf};
+use strongroom_base::error::printable;
+use strongroom_base::notices::queue_notice;
 use strongroom_model::backup::BackupHeader;
 
 #[derive(clap::Args)]
@@ -18,9 +20,12 @@ pub(crate) struct BackupCreate {
     /// The destination directory [default: `backups` beside the token's file; on a client, the current directory].
     #[arg(long)]
     folder: Option<PathBuf>,
+    /// If the token is damaged, save all that is intact, and name what is left out.
+    #[arg(long)]
+    partial: bool,
     /// Make the scheduled backup, and remove old ones. Needs no login.
     #[cfg(unix)]
-    #[arg(long, conflicts_with_all = ["out", "folder", "recipient", "passphrase_file"])]
+    #[arg(long, conflicts_with_all = ["out", "folder", "recipient", "passphrase_file", "partial"])]
     scheduled: bool,
 }
 
@@ -34,9 +39,9 @@ impl Run for BackupCreate {
             (self.recipients.read(context.is_requesting)?, self.out.as_deref(), self.folder.as_deref());
         #[cfg(unix)]
         if context.remote_slot()?.is_none() {
-            return super::local::create_backup(context, &recipients, out, folder);
+            return super::local::create_backup(context, &recipients, out, folder, self.partial);
         }
-        download_backup(context, recipients, out, folder)
+        download_backup(context, recipients, out, folder, self.partial)
     }
 }
 
@@ -53,5 +58,12 @@ pub(super) fn describe_new_backup(path: &Path, header: &BackupHeader, bytes: u64
         "file": path.to_string_lossy(), "bytes": bytes, "records": records, "entries": header.sequence,
         "made": header.made, "recipients": recipients, "removed": [],
     });
-    Output::message(sentence, data)
+    describe_gaps(Output::message(sentence, data), header)
+}
+
+/// Adds what a partial backup lacks.
+pub(super) fn describe_gaps(output: Output, header: &BackupHeader) -> Output {
+    let Some(gaps) = &header.lacks else { return output };
+    queue_notice(format!("Warning: this backup is partial. {}", printable(&gaps.describe().join(" "))));
+    output.with("lacks", json!(gaps))
 }

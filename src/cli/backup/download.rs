@@ -24,9 +24,10 @@ pub(super) fn download_backup(
     recipients: Vec<Recipient>,
     out: Option<&Path>,
     folder: Option<&Path>,
+    is_partial: bool,
 ) -> CommandResult {
     if context.is_requesting {
-        return context.administer(build_request(recipients)).map(|_| Output::silent());
+        return context.administer(build_request(recipients, is_partial)).map(|_| Output::silent());
     }
     context.authorize::<CreateBackup>(false)?;
     let folder = folder.unwrap_or(Path::new(""));
@@ -36,7 +37,7 @@ pub(super) fn download_backup(
     // A generated name needs the backup's header. Until that has arrived, messages use this one.
     let provisional = out.map_or_else(|| name_in_folder("", SystemTime::now()), Path::to_owned);
     let mut file = NewFile::create(&provisional, FileSensitivity::Secret)?;
-    let records = receive(context, build_request(recipients), &mut file, &provisional)?;
+    let records = receive(context, build_request(recipients, is_partial), &mut file, &provisional)?;
 
     let received = BackupFile::from_file(file.read_back()?, &provisional)
         .map_err(|error| build_damaged_error().caused_by(error))?;
@@ -46,7 +47,10 @@ pub(super) fn download_backup(
     file.commit_as(&path)?;
 
     let made = unix_seconds(made);
-    if let Err(failure) = context.administer(ConfirmBackup { made }).inspect_err(Failure::log) {
+    // A partial backup must not silence the warning that a backup is overdue.
+    if header.lacks.is_none()
+        && let Err(failure) = context.administer(ConfirmBackup { made }).inspect_err(Failure::log)
+    {
         let (reason, _) = failure.message_and_advice();
         queue_notice(format!(
             "The backup is complete, but the host may not have recorded it as its last one: {reason}."
@@ -71,8 +75,9 @@ fn create_folder(folder: &Path) -> Result<(), Failure> {
     })
 }
 
-fn build_request(recipients: Vec<Recipient>) -> CreateBackup {
-    let mut request = CreateBackup { recovery_keys: Vec::new(), passphrase: None };
+fn build_request(recipients: Vec<Recipient>, is_partial: bool) -> CreateBackup {
+    let mut request =
+        CreateBackup { recovery_keys: Vec::new(), passphrase: None, partial: is_partial.then_some(true) };
     for recipient in recipients {
         match recipient {
             Recipient::Recovery(key) => request.recovery_keys.push(key.to_string()),

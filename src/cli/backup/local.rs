@@ -32,6 +32,7 @@ pub(super) fn create_backup(
     recipients: &[Recipient],
     out: Option<&Path>,
     folder: Option<&Path>,
+    is_partial: bool,
 ) -> CommandResult {
     let officer = context.log_in_officer(false)?;
     let token = context.require_ready_token()?;
@@ -41,7 +42,8 @@ pub(super) fn create_backup(
     };
     let mut progress = Progress::new("rows");
     let on_progress = &mut |done, all| progress.update(done, all);
-    let created = token.back_up(officer.access(), &destination, recipients, SystemTime::now(), on_progress);
+    let back_up = if is_partial { Token::back_up_what_is_intact } else { Token::back_up };
+    let created = back_up(token, officer.access(), &destination, recipients, SystemTime::now(), on_progress);
     progress.finish();
     Ok(build_backup_output(&created.map_err(build_backup_creation_error)?, &[]))
 }
@@ -59,6 +61,14 @@ pub(super) fn create_scheduled_backup(context: &mut Context) -> CommandResult {
             _ => build_backup_creation_error(Error::new(code)),
         })
     })?;
+    if let Some(gaps) = &created.header.lacks {
+        let failure = failure!(
+            "The token is damaged, so {} is only a partial backup. No old backup was removed.",
+            created.path.display()
+        )
+        .hint("run `strongroom verify`, which says how to get a sound token.");
+        return Err(gaps.describe().into_iter().fold(failure, Failure::because));
+    }
     let pruned = token.prune_backups_as_scheduled(ANONYMOUS_ACCESS, SystemTime::now()).map_err(|error| {
         failure!("{} was created; old backups were not removed.", created.path.display())
             .caused_by(error)

@@ -3,6 +3,7 @@
 mod report;
 
 use super::build_unusable_backup_error;
+use super::create::describe_gaps;
 use super::local::{ANONYMOUS_ACCESS, resolve_backup_path};
 use super::secrets::BackupSecretOptions;
 use crate::context::{Context, Run};
@@ -10,7 +11,7 @@ use crate::output::{CommandResult, Failure, failure, quoted, usage};
 use crate::progress::Progress;
 use std::path::{Path, PathBuf};
 use strongroom_admin::wording::{advise_on_damaged_token, format_move_aside};
-use strongroom_base::error::{Code, Error};
+use strongroom_base::error::{Cause, Code, Error};
 use strongroom_base::hint::{Hint, hint};
 use strongroom_base::notices::queue_notice;
 use strongroom_keyfile::pem;
@@ -55,6 +56,9 @@ pub(crate) struct Restore {
     /// cluster was formed.
     #[arg(long, requires = "merge", conflicts_with_all = ["only_user", "only_key", "only_version"])]
     with_unknown: bool,
+    /// Restore a partial backup although it may lack a lock, suspension, revocation, deletion or the officers' quorum.
+    #[arg(long)]
+    accept_lost_withdrawals: bool,
     /// Require the backup's audit log to be signed with this public key, a file written by `audit key`.
     #[arg(long, value_name = "FILE")]
     audit_key: Option<PathBuf>,
@@ -105,6 +109,7 @@ impl Run for Restore {
             include_unknown: self.with_unknown,
             with_clients: self.with_clients,
             dry_run: self.dry_run,
+            accepts_lost_withdrawals: self.accept_lost_withdrawals,
         };
         let header = BackupFile::open(file).map_err(unusable)?.header;
         // Reject a backup of a different token before prompting for a password. Otherwise the user would probably enter
@@ -112,13 +117,13 @@ impl Run for Restore {
         if is_backup_of_another_token(token, &header.token) {
             return Err(build_token_mismatch_error(file, token.path()));
         }
-        let made = header.made;
+        let made = header.made.clone();
         let secret = self.secret.read()?;
         let officer = match token.file_exists() {
             true => {
                 token
                     .check_ready()
-                    .and_then(|()| token.users().map(drop))
+                    .and_then(|()| token.check_users())
                     .map_err(|error| build_unusable_token_error(token, error))?;
                 Some(context.log_in_officer(false)?)
             }
@@ -131,6 +136,9 @@ impl Run for Restore {
         let restored = token.restore_backup(access, file, &secret, scope, options, on_progress);
         progress.finish();
         let restored = restored.map_err(|error| {
+            if officer.is_some() && error.is(Cause::DamagedRecord) && is_restorable(file, &secret) {
+                return build_unusable_token_error(token, error).because("The backup is intact.");
+            }
             error.explain(|code| match code {
                 Code::DeviceMemory | Code::TokenWriteProtected | Code::FunctionFailed | Code::Pending
                     if self.merge && !self.dry_run && matches!(scope, RestoreScope::Whole) =>
@@ -164,14 +172,14 @@ impl Run for Restore {
             _ => report::report_partial_restore(&restored, scope, &made, token.path()),
         };
         if self.dry_run {
-            return Ok(report.into_dry_run_output(&restored, leaves_cluster));
+            return Ok(describe_gaps(report.into_dry_run_output(&restored, leaves_cluster), &header));
         }
         if leaves_cluster {
             queue_notice(
                 "This host has left its cluster. Restart its service or agent. If other members remain, run `strongroom cluster remove NAME` on one of them.".into(),
             );
         }
-        let output = report.into_output(&restored);
+        let output = describe_gaps(report.into_output(&restored), &header);
         if self.with_clients {
             return report::add_restored_clients(output, token, &context.config()?.service, &made);
         }
@@ -202,12 +210,17 @@ fn build_token_mismatch_error(backup: &Path, token: &Path) -> Failure {
 
 /// Builds the error for an existing token that cannot be read, so that nothing can be restored over it.
 fn build_unusable_token_error(token: &Token, error: Error) -> Failure {
-    error.explain(|code| {
-        let condition =
-            if code == Code::DeviceError { "" } else { "correct the cause above. If that is not possible: " };
-        failure!("The existing token {} cannot be used; nothing was restored.", token.path().display())
-            .hint(Hint::from(condition) + advise_on_damaged_token(token))
-    })
+    let next = match error.code() {
+        // The token may have intact keys that the backup lacks.
+        code if error.is(Cause::DamagedRecord) => code.remedy().into(),
+        Code::DeviceError => advise_on_damaged_token(token),
+        _ => {
+            Hint::from("correct the cause above. If that is not possible: ") + advise_on_damaged_token(token)
+        }
+    };
+    failure!("The existing token {} cannot be used; nothing was restored.", token.path().display())
+        .hint(next)
+        .caused_by(error)
 }
 
 fn advise_on_unusable_seal(token: &Token) -> Hint {

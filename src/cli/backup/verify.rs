@@ -1,5 +1,6 @@
 //! `strongroom backup verify`: decrypts and checks a backup file of this machine. It contacts no host.
 
+use super::create::describe_gaps;
 use super::local::resolve_backup_path;
 use super::secrets::BackupSecretOptions;
 use crate::context::{Context, Run};
@@ -83,10 +84,12 @@ fn describe_contents(contents: &BackupContents, over: &str) -> CommandResult {
         "other_objects": counts.other_objects, "shares": counts.shares,
         "members": counts.members, "audit_entries": counts.entries, "audit_key": contents.fingerprint(), "over_the_present_token": over,
     });
-    Ok(match counts.auditors {
+    let output = match counts.auditors {
         0 => Output::record(record),
         auditors => Output::record(record).with("auditors", auditors.into()),
-    })
+    };
+    let table = Output::record(output.data());
+    Ok(describe_gaps(output, header).shown_as(table))
 }
 
 /// Builds the CLI error for a backup file that cannot be used. `consequence` completes the message, for example "no

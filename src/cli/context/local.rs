@@ -257,10 +257,8 @@ impl Context {
 
 /// Builds the error for a token that cannot be opened or read. The library logs the underlying cause separately.
 pub(crate) fn build_unusable_token_error(token: &Token, error: Error) -> Failure {
-    error.explain(|code| {
-        if let Some((found, next)) = permission_denied::diagnose_unreadable_token(token.path()) {
-            return failure!("{found}.").hint(next);
-        }
-        strongroom_admin::wording::build_unusable_token_error(token, Error::new(code))
-    })
+    match permission_denied::diagnose_unreadable_token(token.path()) {
+        Some((found, next)) => failure!("{found}.").hint(next).caused_by(error),
+        None => strongroom_admin::wording::build_unusable_token_error(token, error),
+    }
 }

@@ -40,6 +40,17 @@ pub(super) fn check_two_person_control(
             )
         },
     ));
+    findings.extend(
+        token.accepted_audit_gap_count().inspect_err(Error::log).ok().filter(|count| *count > 0).map(
+            |count| {
+                let found = format!(
+                    "a damaged audit log was pruned {}, so some entries are lost",
+                    format_count(count as usize, "time")
+                );
+                Finding::none(name("audit gaps"), found)
+            },
+        ),
+    );
     findings
 }
 

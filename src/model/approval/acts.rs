@@ -96,7 +96,7 @@ acts! {
     BACKUP_PRUNE = "backup-prune", ["backup prune"],
         "Delete old backups", ["directory", "older than"];
     AUDIT_PRUNE = "audit-prune", ["audit prune"],
-        "Remove old entries from this host's audit log", ["up to entry", "recorded until"];
+        "Remove old entries from this host's audit log", ["up to entry", "recorded until", "unverifiable because"];
     TOKEN_INITIALIZE = "token-initialize", ["init"],
         "Erase the token with all its users, keys and approvers (C_InitToken)", ["new label", "closed key destroyed"];
     APPROVER_ADD = "approver-add", ["approver add"],

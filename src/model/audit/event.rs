@@ -110,6 +110,8 @@ events! {
     KeyClosed = "key-closed",
     /// An officer on the host bypassed approval with `strongroom emergency`. The next entry has the change.
     Emergency = "emergency",
+    /// A damaged record was replaced: `from` the `cluster`, or from its authenticated `header` if it has no content.
+    Repaired = "repaired",
     /// A key or passphrase that can open the token file was added.
     SealAdded = "seal-added",
     /// A key or passphrase was removed, and can no longer open the token file.

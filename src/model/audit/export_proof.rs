@@ -24,6 +24,19 @@ impl ExportProof {
     /// Verifies an export with the token's public key, and computes its proof. `log_start` is the sequence number of the
     /// first entry that the token still has. Fails with `ActionProhibited` if the export is unreadable or faulty.
     pub fn from_export(export: impl BufRead, key: [u8; 32], log_start: u64) -> Result<ExportProof> {
+        let (proof, faults) = ExportProof::from_export_with_faults(export, key, log_start)?;
+        match faults.first() {
+            Some(fault) => Err(build_prune_error(format_args!("the export failed verification: {fault}"))),
+            None => Ok(proof),
+        }
+    }
+
+    /// Like [`ExportProof::from_export`], for the export of a damaged log. Also returns its faults.
+    pub fn from_export_with_faults(
+        export: impl BufRead,
+        key: [u8; 32],
+        log_start: u64,
+    ) -> Result<(ExportProof, Vec<String>)> {
         let mut digest = [0; 32];
         let found = verify_and_visit(export, key, |sequence, line| {
             if sequence >= log_start {
@@ -32,10 +45,7 @@ impl ExportProof {
         });
         let found =
             found.map_err(|error| build_prune_error(format_args!("the export cannot be read: {error}")))?;
-        match found.faults.first() {
-            Some(fault) => Err(build_prune_error(format_args!("the export failed verification: {fault}"))),
-            None => Ok(ExportProof { first: found.first, tip: found.tip, digest }),
-        }
+        Ok((ExportProof { first: found.first, tip: found.tip, digest }, found.faults))
     }
 
     /// Adds a line to a digest: the result is the SHA-256 of the two, concatenated. The initial digest is all zeros.

@@ -75,6 +75,10 @@ impl ListedBackup {
         self.header.as_ref().and_then(BackupHeader::created_at)
     }
 
+    pub fn is_partial(&self) -> bool {
+        self.header.as_ref().is_some_and(|header| header.lacks.is_some())
+    }
+
     /// Returns whether the backup is dated in the future, which means that a clock was or is wrong.
     pub fn is_future_dated(&self, now: SystemTime) -> bool {
         self.created_at().is_some_and(|created_at| is_future_dated(created_at, now))

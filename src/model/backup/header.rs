@@ -7,6 +7,7 @@
 //! recipients.
 #![deny(clippy::cast_possible_truncation)]
 
+use super::gaps::BackupGaps;
 use super::recipients::{MAX_RECIPIENTS, RecipientSlot};
 use crate::Id;
 use crate::audit::AuditTip;
@@ -29,13 +30,15 @@ const CHECKSUM_LENGTH: u64 = 32;
 const MAX_LABEL_LENGTH: usize = 32;
 pub const BACKUP_EXTENSION: &str = "strongroom-backup";
 
-/// The format version in a backup's first line. Both formats have the same layout.
+/// The format version in a backup's first line. All formats have the same layout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BackupFormat {
     #[default]
     V1,
     /// The token uses two-person control, so builds that would ignore it must refuse the backup.
     V2,
+    /// The backup lacks what was damaged, so builds that would not say so must refuse it.
+    Partial,
 }
 
 impl BackupFormat {
@@ -43,6 +46,7 @@ impl BackupFormat {
         match self {
             BackupFormat::V1 => b"1\n",
             BackupFormat::V2 => b"2\n",
+            BackupFormat::Partial => b"3\n",
         }
     }
 }
@@ -64,6 +68,9 @@ pub struct BackupHeader {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     pub recipients: Vec<RecipientSlot>,
+    /// Present exactly in a partial backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lacks: Option<BackupGaps>,
 }
 
 /// Formats a time as it appears in backup headers.
@@ -74,6 +81,10 @@ pub fn format_timestamp(at: SystemTime) -> String {
 impl BackupHeader {
     pub fn created_at(&self) -> Option<SystemTime> {
         humantime::parse_rfc3339(&self.made).ok()
+    }
+
+    pub fn has_damaged_log(&self) -> bool {
+        self.lacks.as_ref().is_some_and(|gaps| !gaps.audit_log.is_empty())
     }
 
     pub fn is_for_token(&self, token: Id) -> bool {
@@ -148,7 +159,9 @@ impl BackupFile {
             return Err(build_damaged_file_error(path, "the backup is truncated"));
         }
         let is_named = |format: &BackupFormat| start[BACKUP_FILE_MAGIC.len()..].starts_with(format.encode());
-        let Some(format) = [BackupFormat::V1, BackupFormat::V2].into_iter().find(is_named) else {
+        let Some(format) =
+            [BackupFormat::V1, BackupFormat::V2, BackupFormat::Partial].into_iter().find(is_named)
+        else {
             return Err(build_unsupported_file_error(
                 path,
                 "the backup was made by a newer Strongroom version, or its first line is damaged",
@@ -163,6 +176,9 @@ impl BackupFile {
         file.read_exact(&mut json).map_err(failed)?;
         let header: BackupHeader = serde_json::from_slice(&json)
             .map_err(|_| build_damaged_file_error(path, "the backup's header is damaged"))?;
+        if header.lacks.is_some() != (format == BackupFormat::Partial) {
+            return Err(build_damaged_file_error(path, "the backup's first line or header is damaged"));
+        }
         if header.recipients.len() > MAX_RECIPIENTS {
             return Err(build_damaged_file_error(path, "the backup's header lists too many recipients"));
         }

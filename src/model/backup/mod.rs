@@ -2,6 +2,7 @@
 //! and checksum, and directories of backups. Only a token encrypts and decrypts the contents.
 
 mod folder;
+mod gaps;
 mod header;
 mod recipients;
 
@@ -9,6 +10,7 @@ pub use folder::{
     BackupOrigin, BackupSource, ListedBackup, assign_origins, collect_sources, find_unused_path,
     is_future_dated, list_backup_files, list_backups,
 };
+pub use gaps::{BackupGaps, LostRecord};
 pub use header::{
     BACKUP_EXTENSION, BackupFile, BackupFormat, BackupHeader, EncryptedStream, build_damaged_file_error,
     format_timestamp, parse_id,

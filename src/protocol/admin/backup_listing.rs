@@ -51,6 +51,9 @@ fn build_backup_row(listed: ListedBackup) -> BackupRow {
     let state = match (&listed.header, listed.intact, listed.origin) {
         (None, ..) => "no backup",
         (Some(_), false, _) => "damaged",
+        (Some(_), true, None | Some(BackupOrigin::Own | BackupOrigin::Ancestor)) if listed.is_partial() => {
+            "partial"
+        }
         (Some(_), true, Some(BackupOrigin::Own | BackupOrigin::Ancestor)) if is_ahead => {
             "good, with a wrong date"
         }

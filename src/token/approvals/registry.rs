@@ -12,7 +12,7 @@ use crate::Token;
 use crate::records::REGISTRY_ID;
 use crate::records::class::RecordClass;
 use crate::records::marks::Mark;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::approval::{Approver, ApproverKey, Fingerprint, MAX_APPROVERS};
@@ -80,6 +80,17 @@ impl Registry {
         header.set_strictness(self.generation);
         let key = change.derived_secret(KEY_LABEL);
         change.put(header, BodyKey::Data(&key), &encode(self), &[])
+    }
+
+    /// Replaces a damaged record by one without approvers. Returns whether it was damaged.
+    pub(crate) fn clear_if_damaged(change: &mut WriteTransaction<'_>) -> Result<bool> {
+        if !Registry::load(change).is_err_and(|error| error.is(Cause::DamagedRecord)) {
+            return Ok(false);
+        }
+        let (key, empty) = (change.derived_secret(KEY_LABEL), encode(&Registry::default()));
+        change
+            .rewrite_damaged_record(RecordKind::Object, REGISTRY_ID, BodyKey::Data(&key), &empty)
+            .map(|()| true)
     }
 
     pub fn named(&self, name: &str) -> Option<&Approver> {

@@ -94,6 +94,22 @@ impl Token {
         Ok(next)
     }
 
+    /// Like [`Token::read_audit_log`], but skips the entries that cannot be read.
+    pub fn read_intact_audit_entries(
+        &self,
+        access: Access<'_>,
+        from: u64,
+        mut visit: impl FnMut(AuditEntry, &[u8]) -> bool,
+    ) -> Result<u64> {
+        policy::may_manage(access, policy::Operation::ReadLog)?;
+        let mut next = from.max(1);
+        for_each_line(&*self.store()?, next, |sequence, line| {
+            next = sequence + 1;
+            Ok(line.and_then(|line| Some(visit(AuditEntry::parse(line)?, line))).unwrap_or(true))
+        })?;
+        Ok(next)
+    }
+
     /// Returns the sequence numbers of the log's first and last entries. The range is empty if the log is.
     pub fn audit_log_range(&self) -> Result<RangeInclusive<u64>> {
         let store = self.store()?;
@@ -146,6 +162,15 @@ impl Token {
     /// Verifies the audit log's whole hash chain, and checks its last entry against the tip (sequence number and hash)
     /// recorded in the token file. `remembered` is an earlier tip, stored elsewhere, that the log must contain.
     pub fn verify_audit_log(&self, remembered: Option<AuditTip>) -> Result<AuditVerification> {
+        self.verify_audit_log_with_pauses(remembered, &mut || {})
+    }
+
+    /// Calls `pause` now and then, while no transaction is open.
+    pub(crate) fn verify_audit_log_with_pauses(
+        &self,
+        remembered: Option<AuditTip>,
+        pause: &mut dyn FnMut(),
+    ) -> Result<AuditVerification> {
         let store = self.store()?;
         let log = store.audit_log_end()?;
         let mut chain =
@@ -154,6 +179,9 @@ impl Token {
         // Entries that are appended while this verification runs are not checked.
         let end = log.tip.sequence.max(log.last);
         for_each_line(&store, 1, |sequence, line| {
+            if sequence % ENTRIES_PER_READ == 0 {
+                pause();
+            }
             match line {
                 _ if sequence > end => return Ok(false),
                 Some(line) => {

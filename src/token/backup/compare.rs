@@ -33,6 +33,7 @@ const NON_MODIFYING_EVENTS: &[Event] = &[
     Event::Checkpoint,
     Event::Drain,
     Event::ClusterRecovered,
+    Event::Repaired,
     // Client enrolments belong to the host, so a restore does not overwrite them.
     Event::ClientInvited,
     Event::ClientEnrolled,
@@ -115,6 +116,12 @@ impl<'a> LogComparator<'a> {
         self.first_in_backup.get_or_insert(*sequence);
         // Either log may have been pruned. Entries are hash-chained, so if one entry matches, all earlier ones did too.
         if *sequence <= self.current_tip.sequence {
+            // A partial backup may lack entries.
+            while self
+                .read_ahead
+                .pop_front_if(|(current_sequence, _)| *current_sequence < *sequence)
+                .is_some()
+            {}
             if self.read_ahead.is_empty() {
                 self.read_ahead = self.store.audit_lines(*sequence, LOG_BATCH_SIZE)?.into();
             }

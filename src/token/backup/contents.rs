@@ -94,6 +94,12 @@ impl BackupContents {
         }
     }
 
+    /// The audit log does not show that a restore over the token would drop what a partial backup lacks.
+    pub(super) fn reason_to_require_force(&self) -> Option<String> {
+        let lacks_records = self.header.lacks.as_ref().is_some_and(|gaps| gaps.lacks_records());
+        lacks_records.then(|| "this partial backup lacks records that the token may have".to_owned())
+    }
+
     /// Returns the SHA-256 fingerprint of the audit key. Anyone who knows a recovery public key can forge a backup for
     /// it, so operators compare this fingerprint with one that they recorded earlier.
     pub fn fingerprint(&self) -> Option<String> {
@@ -154,7 +160,10 @@ pub(super) fn read_and_verify_backup(
     let Some(ExportedRow::TokenIdentity(identity)) = rows::read_row(&mut stream)? else {
         return Err(invalid("the backup does not begin with a token identity record"));
     };
-    let check = ExportVerifier::new(&identity)?;
+    let mut check = ExportVerifier::new(&identity)?;
+    if header.has_damaged_log() {
+        check.allow_audit_gaps();
+    }
     let tip = check.expected_audit_tip();
     if !header.is_for_token(identity.token) || !header.matches_tip(tip) {
         return Err(invalid("the backup's header does not match the token in the backup"));
@@ -190,7 +199,7 @@ pub(super) fn read_and_verify_backup(
     } = read_state;
     check.finish()?;
     let AuditChainReport { faults, .. } = chain.finish(Some(tip));
-    match faults.first() {
+    match faults.first().filter(|_| !header.has_damaged_log()) {
         Some(fault) => Err(Error::DeviceError
             .because(format_args!("the audit log in the backup failed verification: {fault}"))),
         None => Ok(BackupContents {
@@ -319,6 +328,7 @@ impl Token {
                 comparator
                     .finish(contents.tip)?
                     .reason_to_require_force()
+                    .or_else(|| contents.reason_to_require_force())
                     .map_or(Ok(()), |reason| Err(reason + "; use --force to restore anyway")),
             ),
             (Some(_), None) => Some(unusable()),

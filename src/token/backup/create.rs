@@ -4,9 +4,9 @@
 //! for a client is therefore written to an anonymous file first, so that the client's speed has no effect on the token.
 
 use super::key_slots::wrap_backup_key;
-use super::rows;
 use super::schedule::BackupSchedule;
-use super::stream::{HashingFile, StreamEncryptor};
+use super::stream::HashingFile;
+use super::writer::{BackupWriter, WrittenBackup};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::policy::{self, Operation};
@@ -24,7 +24,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use strongroom_base::directory::HeldPath;
 use strongroom_base::error::{Error, Result};
-use strongroom_base::format::hex;
 use strongroom_base::path::{file_error, parent_directory};
 use strongroom_crypto::Secret;
 use strongroom_model::approval::{Act, acts};
@@ -33,10 +32,7 @@ use strongroom_model::backup::{
     build_too_many_recipients_error, find_unused_path, format_timestamp,
 };
 use strongroom_model::token::Role;
-use strongroom_store::{
-    Draft, ExportVerifier, ExportedRow, ReadRecords, Store, TokenIdentity, create_anonymous_file,
-    create_directory, create_file,
-};
+use strongroom_store::{Draft, ReadRecords, Store, create_anonymous_file, create_directory, create_file};
 
 /// Where a backup is written.
 pub enum BackupDestination {
@@ -62,17 +58,20 @@ pub struct StagedBackup {
     pub records: u64,
 }
 
-/// A backup that has been written and synced, but is not in the audit log yet.
-struct WrittenBackup {
-    header: BackupHeader,
-    bytes: u64,
-    records: u64,
+/// Whether a backup may leave out what is damaged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Completeness {
+    Required,
+    /// The backup is a partial one only if anything is damaged.
+    IfPossible,
 }
 
 impl WrittenBackup {
     /// Completes an audit entry that already names the backup's destination.
     fn describe(&self, audit_entry: PendingAuditEntry, recipients: &[Recipient]) -> PendingAuditEntry {
         let recipient_names: Vec<_> = recipients.iter().map(Recipient::audit_name).collect();
+        let audit_entry =
+            if self.header.lacks.is_some() { audit_entry.detail("partial", true) } else { audit_entry };
         audit_entry
             .detail("sequence", self.header.sequence)
             .detail("hash", &self.header.hash)
@@ -162,7 +161,20 @@ impl Token {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<CreatedBackup> {
         self.authorize_backup(access, recipients, None)?;
-        self.write_backup(access, destination, recipients, now, progress)
+        self.write_backup(access, destination, recipients, Completeness::Required, now, progress)
+    }
+
+    /// Like [`Token::back_up`], but makes a partial backup of a damaged token. Its header says what it lacks.
+    pub fn back_up_what_is_intact(
+        &self,
+        access: Access<'_>,
+        destination: &BackupDestination,
+        recipients: &[Recipient],
+        now: SystemTime,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<CreatedBackup> {
+        self.authorize_backup(access, recipients, None)?;
+        self.write_backup(access, destination, recipients, Completeness::IfPossible, now, progress)
     }
 
     /// Creates a backup for a client, in an anonymous file beside the token file. Requires an officer.
@@ -172,6 +184,7 @@ impl Token {
         &self,
         access: Access<'_>,
         recipients: &[Recipient],
+        completeness: Completeness,
         now: SystemTime,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<StagedBackup> {
@@ -187,7 +200,7 @@ impl Token {
         let mut file = create_anonymous_file(self.path()).map_err(failed)?;
         let out = HashingFile::new(file.try_clone().map_err(failed)?, directory)
             .leaving_free(STAGING_FREE_SPACE_MARGIN);
-        let written = self.encrypt_token(&store, out, recipients, now, progress)?;
+        let written = self.encrypt_token(&store, out, recipients, completeness, now, progress)?;
         file.rewind().map_err(failed)?;
         let audit_entry = PendingAuditEntry::of(Event::Backup).detail("destination", "client");
         let audit_entry = written.describe(audit_entry, recipients);
@@ -208,7 +221,7 @@ impl Token {
         self.audit_backup_event(&store, access, staged.audit_entry, staged.act).map(|()| staged.file)
     }
 
-    /// Creates the scheduled backup. Requires no login. Fails with `ArgumentsBad` if there is no schedule.
+    /// Creates the scheduled backup, which is a partial one if the token is damaged. Requires no login. Fails with `ArgumentsBad` if there is no schedule.
     pub fn back_up_as_scheduled(
         &self,
         access: Access<'_>,
@@ -225,13 +238,15 @@ impl Token {
         // as the actor.
         let host = Login::for_appliance_user(&*self.store()?)?;
         let access = Access { login: Some(&host), ..access };
-        self.write_backup(
-            access,
-            &BackupDestination::Directory(schedule.folder.clone()),
-            &recipients,
-            now,
-            progress,
-        )
+        let destination = BackupDestination::Directory(schedule.folder.clone());
+        let mut write =
+            |completeness| self.write_backup(access, &destination, &recipients, completeness, now, progress);
+        match write(Completeness::Required) {
+            Err(error) if error == Error::DeviceError => {
+                write(Completeness::IfPossible).map_err(|again| again.after(error))
+            }
+            written => written,
+        }
     }
 
     /// Checks that the logged-in officer's account is still valid in the token file, since another process may have
@@ -287,6 +302,7 @@ impl Token {
         access: Access<'_>,
         destination: &BackupDestination,
         recipients: &[Recipient],
+        completeness: Completeness,
         now: SystemTime,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<CreatedBackup> {
@@ -304,7 +320,14 @@ impl Token {
         self.recheck_officer(&store, access)?;
         let held = HeldPath::of_name(&path).map_err(|e| file_error(&path, &e))?;
         let (temp_file, file) = create_draft(&path, &held)?;
-        let written = self.encrypt_token(&store, HashingFile::new(file, &path), recipients, now, progress)?;
+        let written = self.encrypt_token(
+            &store,
+            HashingFile::new(file, &path),
+            recipients,
+            completeness,
+            now,
+            progress,
+        )?;
         // Write the audit entry before the temporary file gets its final name, so that no backup exists without an
         // audit entry.
         let audit_entry = PendingAuditEntry::of(Event::Backup).detail("file", path.display());
@@ -319,8 +342,9 @@ impl Token {
     fn encrypt_token(
         &self,
         store: &Store,
-        mut out: HashingFile,
+        out: HashingFile,
         recipients: &[Recipient],
+        completeness: Completeness,
         now: SystemTime,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<WrittenBackup> {
@@ -333,32 +357,44 @@ impl Token {
         let slots = recipients.iter().map(slot).collect::<Result<Vec<_>>>()?;
         let (label, host) =
             (store.label()?, host::load_host_identity(store).inspect_err(Error::log).ok().flatten());
-        let is_raised = formats::are_raised(store)?;
-        let begin = |identity: &TokenIdentity| {
-            let tip = ExportVerifier::new(identity)?.expected_audit_tip();
-            let header = BackupHeader {
-                format: if is_raised { BackupFormat::V2 } else { BackupFormat::V1 },
-                token: identity.token.to_string(),
-                label,
-                made: format_timestamp(now),
-                sequence: tip.sequence,
-                hash: hex(&tip.hash),
-                host: host.map(|host| host.id.to_string()),
-                recipients: slots,
-            };
-            out.write(&header.encode()?)?;
-            Ok((header, StreamEncryptor::new(out, &backup_key)?))
+        // If the marker is damaged, a complete backup fails, and older builds refuse a partial one anyway.
+        let are_formats_raised = || {
+            formats::are_raised(store).or_else(|error| if error.is_damage() { Ok(true) } else { Err(error) })
         };
-        let written = export_rows(store, begin, progress);
+        let is_raised = are_formats_raised()?;
+        let header = BackupHeader {
+            format: if is_raised { BackupFormat::V2 } else { BackupFormat::V1 },
+            token: store.token_id().to_string(),
+            label,
+            made: format_timestamp(now),
+            sequence: 0,
+            hash: String::new(),
+            host: host.map(|host| host.id.to_string()),
+            recipients: slots,
+            lacks: None,
+        };
+        let writer = BackupWriter::new(store, header, &backup_key, self.audit_key()?, out, progress);
+        let written = match completeness {
+            Completeness::Required => writer.write_complete(),
+            Completeness::IfPossible => writer.write_intact(match self.verify_audit_log(None) {
+                Ok(verified) => verified.chain_report.faults,
+                Err(error) if error.is_damage() => vec!["a part of it cannot be read".to_owned()],
+                Err(error) => return Err(error),
+            }),
+        };
         // Purge SQLite's write-ahead log, which still contains any data that was deleted while the backup was reading
         // the file.
         store.purge_wal();
-        let (header, stream, records) = written?;
-        if formats::are_raised(store)? != is_raised {
+        if written.as_ref().is_err_and(|error| *error == Error::DeviceError) {
+            // The status and the alert must show what the backup has met.
+            let _ = self.check_for_damage(&mut || {}).inspect_err(Error::log);
+        }
+        let written = written?;
+        if are_formats_raised()? != is_raised {
             return Err(Error::FunctionFailed
                 .because("two-person control was turned on during the backup: try again"));
         }
-        Ok(WrittenBackup { header, bytes: stream.finish()?, records })
+        Ok(written)
     }
 }
 
@@ -373,34 +409,4 @@ fn check_recipient_count(recipients: &[Recipient]) -> Result<()> {
 /// Returns the logged-in officer, or `None` for a scheduled backup, which runs as the host.
 fn logged_in_officer(access: Access<'_>) -> Option<&Arc<Login>> {
     access.login.filter(|login| login.role != Role::Appliance)
-}
-
-/// Writes all rows to the stream that `begin` opens. Returns the header, the unfinished stream and the number of
-/// records.
-fn export_rows(
-    store: &Store,
-    begin: impl FnOnce(&TokenIdentity) -> Result<(BackupHeader, StreamEncryptor)>,
-    progress: &mut dyn FnMut(u64, u64),
-) -> Result<(BackupHeader, StreamEncryptor, u64)> {
-    let (mut begin, mut started) = (Some(begin), None);
-    let (mut total, mut done, mut records) = (0, 0, 0);
-    store.export(&mut |row| {
-        if let (ExportedRow::TokenIdentity(identity), Some(begin)) = (&row, begin.take()) {
-            let check = ExportVerifier::new(identity)?;
-            total = check.expected_record_count() + check.expected_audit_tip().sequence;
-            started = Some(begin(identity)?);
-        }
-        let (_, stream) = started.as_mut().ok_or(Error::GeneralError)?;
-        rows::write_row(stream, &row)?;
-        match row {
-            ExportedRow::TokenIdentity(_) => return Ok(()),
-            ExportedRow::Record(_) => records += 1,
-            ExportedRow::Line(..) => {}
-        }
-        done += 1;
-        progress(done, total);
-        Ok(())
-    })?;
-    let (header, stream) = started.ok_or(Error::GeneralError)?;
-    Ok((header, stream, records))
 }

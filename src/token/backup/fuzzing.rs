@@ -126,6 +126,7 @@ fn write_backup(path: &Path, rows: &[u8]) {
     let token = identity.map_or(strongroom_model::Id::NONE, |identity| identity.token);
     let unused_cost = KdfCost { memory_kib: 8, passes: 1 };
     let header = BackupHeader {
+        lacks: None,
         format: Default::default(),
         token: token.to_string(),
         label: String::new(),

@@ -7,6 +7,7 @@
 use super::compare::{LogComparator, RecordComparator};
 use super::contents::{self, BackupContents};
 use super::details::RestoreDetails;
+use super::gaps;
 use super::notices::{self, RestoreNotices};
 use super::revocations::{DistrustedObjects, warn_of_lost_marks};
 use super::survivors::{RestoreInputs, RestorePath, list_client_names};
@@ -79,6 +80,8 @@ pub struct RestoreOptions {
     pub with_clients: bool,
     /// Whether to only report what the restore would do. It runs as usual, in a transaction that is rolled back.
     pub dry_run: bool,
+    /// Whether to restore a partial backup that may lack a withdrawal.
+    pub accepts_lost_withdrawals: bool,
 }
 
 /// The result of a restore.
@@ -190,6 +193,7 @@ impl Token {
             return Err(Error::ArgumentsBad
                 .because("clients are restored only with a whole backup, for a new cluster"));
         }
+        gaps::check_restorable(from.path, scope, options)?;
         if dry_run || !self.file_exists() {
             self.refuse_while_requesting()?;
         }
@@ -241,6 +245,7 @@ impl Token {
         }
         let options =
             RestoreOptions { audit_key, cluster: ClusterRestoreMode::New, ..RestoreOptions::default() };
+        gaps::check_restorable(path, RestoreScope::Whole, options)?;
         self.restore_to_new_token(
             BackupInput { path, secrets },
             RestoreScope::Whole,
@@ -282,7 +287,8 @@ impl Token {
         let contents = self.read_backup_of_this_token(&store, path, secrets, progress, on_row)?;
         check_cluster_mode(cluster, false, contents.counts.members > 0)?;
         let comparison = comparator.finish(contents.tip)?;
-        let force_reason = comparison.reason_to_require_force();
+        let force_reason =
+            comparison.reason_to_require_force().or_else(|| contents.reason_to_require_force());
         let forced = force_reason.is_some();
         let mut needs_force = false;
         let mut require_force = |reason: Option<String>| match reason.filter(|_| !force) {
@@ -293,7 +299,8 @@ impl Token {
             }
         };
         require_force(force_reason)?;
-        let with_log = comparison.should_use_backup_log();
+        // A log with gaps could lack entries that the token has.
+        let with_log = comparison.should_use_backup_log() && !contents.header.has_damaged_log();
         let audit_entry = build_restore_audit_entry("whole", path, &contents.header, forced);
         let audit_entry = if with_clients { audit_entry.detail("clients", "kept") } else { audit_entry };
         // An older build's revocation leaves only a tombstone on the other hosts.
@@ -493,6 +500,9 @@ pub(super) fn restore_all_records(
     })?;
     change.bulk_insert(&objects.iter().collect::<Vec<_>>())?;
     contents.check_unchanged(before)?;
+    if with_log {
+        change.end_imported_audit_log(contents.tip)?;
+    }
     if !change.matches_exported_state(&contents.identity)? {
         return Err(Error::DeviceError.because("the restored data does not match the backup"));
     }

@@ -172,7 +172,7 @@ impl Token {
         Ok(found)
     }
 
-    /// Finds this token's newest backups in a directory. Reads only the headers.
+    /// Finds this token's newest complete backups in a directory. Reads only the headers.
     pub fn find_newest_backups(&self, directory: &Path, now: SystemTime) -> Result<NewestBackups> {
         self.find_newest_backups_except(directory, now, |_| false)
     }
@@ -195,7 +195,10 @@ impl Token {
                 false => &mut found.file,
             };
             let is_newer = newest.as_ref().is_none_or(|newest| created_at >= newest.header.created_at());
-            if is_newer && classifier.classify(&file.header.source())?.is_of_this_token() {
+            if is_newer
+                && file.header.lacks.is_none()
+                && classifier.classify(&file.header.source())?.is_of_this_token()
+            {
                 *newest = Some(file);
             }
         }
@@ -306,7 +309,8 @@ impl Token {
     }
 }
 
-/// Returns the backups that are older than `keep`, never including the newest intact one. `backups` is sorted newest
+/// Returns the backups that are older than `keep`, never including the newest complete and intact one, or a
+/// partial one that is newer than that. `backups` is sorted newest
 /// first.
 ///
 /// A backup's age is the sum of the gaps between the newer backups. If the schedule's `interval` is given, each gap
@@ -328,7 +332,7 @@ fn select_expired_backups(
         if age > keep && (last_good.is_some() || !listed.intact) {
             expired.push(listed.path.clone());
         }
-        if listed.intact {
+        if listed.intact && !listed.is_partial() {
             last_good = Some((created_at, age));
         }
     }

@@ -117,22 +117,32 @@ impl RestrictionsRecord {
         Ok(Some((record.header, entry)))
     }
 
-    fn save(&self, change: &mut WriteTransaction<'_>, before: Option<RecordHeader>) -> Result<()> {
-        let (kind, id, author) = (RecordKind::Object, restrictions_record_id(self.series), change.token_id());
-        let new = RecordHeader {
-            kind,
-            id,
-            version: 1,
-            epoch: 1,
-            author,
-            owner: RecordClass::Restrictions.reserved_owner(),
-            flags: 0,
-        };
-        let header = before.map_or(new, |before| RecordHeader { version: before.version + 1, ..before });
-        let (key, series) = (change.derived_secret(KEY_DERIVATION_LABEL), self.series.0);
-        let encoded = self.restrictions.encode().ok_or(Error::AttributeValueInvalid)?;
-        change.put(header, BodyKey::Data(&key), &[&series[..], &encoded].concat(), &[])
+    fn first_header(&self, author: Id) -> RecordHeader {
+        let (kind, id, owner) = (
+            RecordKind::Object,
+            restrictions_record_id(self.series),
+            RecordClass::Restrictions.reserved_owner(),
+        );
+        RecordHeader { kind, id, version: 1, epoch: 1, author, owner, flags: 0 }
     }
+
+    fn encode(&self) -> Result<Vec<u8>> {
+        Ok([&self.series.0[..], &self.restrictions.encode().ok_or(Error::AttributeValueInvalid)?].concat())
+    }
+
+    fn save(&self, change: &mut WriteTransaction<'_>, before: Option<RecordHeader>) -> Result<()> {
+        let new = self.first_header(change.token_id());
+        let header = before.map_or(new, |before| RecordHeader { version: before.version + 1, ..before });
+        change.put(header, BodyKey::Data(&change.derived_secret(KEY_DERIVATION_LABEL)), &self.encode()?, &[])
+    }
+}
+
+/// Builds the record that a partial backup has in place of a key's damaged restrictions.
+pub(crate) fn build_stand_in(store: &Store, series: Id) -> Result<RecordRow> {
+    let stand_in = RestrictionsRecord { series, restrictions: Restrictions::stand_in(Id::random()?.0) };
+    let (header, key) = (stand_in.first_header(store.token_id()), store.derived_secret(KEY_DERIVATION_LABEL));
+    let body = store.encrypt_body_with(&header, BodyKey::Data(&key), &stand_in.encode()?)?;
+    Ok(RecordRow { record: Record { header, body }, keys: Vec::new(), terms: Vec::new() })
 }
 
 /// Updates the restrictions of the key that `found` is a version of, but only for the versions that have its owner. Does
@@ -257,7 +267,8 @@ pub(crate) fn update(
     edit: impl FnOnce(&mut Restrictions, StatementAuthor),
 ) -> Result<()> {
     let (before, mut entry) = match RestrictionsRecord::load(change, restrictions_record_id(series))? {
-        Some((header, entry)) => (Some(header), entry),
+        // A stand-in may not have known the whole id of the first version.
+        Some((header, entry)) => (Some(header), RestrictionsRecord { series, ..entry }),
         None => (None, RestrictionsRecord { series, restrictions: Restrictions::default() }),
     };
     let now = since_epoch().as_millis() as u64;

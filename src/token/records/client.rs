@@ -205,6 +205,12 @@ fn write_next_version(
     change.put(header, BodyKey::Data(&key), body, terms)
 }
 
+/// Writes a damaged logout counter or mark again. Its value is its version, which the bucket's list has.
+pub(crate) fn rewrite_damaged_counter(change: &mut WriteTransaction<'_>, id: Id) -> Result<()> {
+    let key = change.derived_secret(RECORD_KEY_DERIVATION_LABEL);
+    change.rewrite_damaged_record(RecordKind::Object, id, BodyKey::Data(&key), b"")
+}
+
 /// Also keeps an older version that [`Client::all`] has returned from being saved as the next one.
 fn load_record_version(records: &impl ReadRecords, id: Id) -> Result<u64> {
     Ok(records.load_current(id)?.map_or(0, |record| record.header.version))

@@ -41,6 +41,8 @@ pub(crate) enum Mark<'a> {
     HostsRecorded(Id),
     /// How often `strongroom emergency` was used.
     Emergencies,
+    /// How often a damaged audit log was pruned.
+    AuditGaps,
     /// 1 if the client with this id was revoked by an older release, or as an invitation beside a damaged record.
     RevokedClient(Id),
     /// 1 if the audit entry with this hash has been turned into a mark.
@@ -65,6 +67,7 @@ impl Mark<'_> {
             Mark::OriginalHost { host, key } => ("original host", &[&host.0, &key.0]),
             Mark::HostsRecorded(key) => ("hosts recorded", &[&key.0]),
             Mark::Emergencies => ("emergencies", &[]),
+            Mark::AuditGaps => ("audit gaps", &[]),
             Mark::RevokedClient(client) => ("revoked client", &[&client.0]),
             Mark::Migrated(entry) => ("migrated", &[*entry]),
         };
@@ -131,6 +134,7 @@ mod tests {
             (Mark::HostsRecorded(one), "6d61726b6956a99fa2c8dd12533ca050"),
             (Mark::RevokedClient(one), "6d61726beced1bc7cdc2666ef5529f38"),
             (Mark::Migrated(&[2; 32]), "6d61726bbd3fa1c3e2fdfc234ec1f688"),
+            (Mark::AuditGaps, "6d61726bd59147a015e7b9ad225471ec"),
             (Mark::Emergencies, "6d61726bebfc729ffefae63f81bcdd47"),
         ] {
             assert_eq!(hex(&mark.subject().0), id);

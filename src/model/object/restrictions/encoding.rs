@@ -20,13 +20,16 @@ impl Restrictions {
         if bytes.first() != Some(&FORMAT_VERSION) {
             return None;
         }
-        Restrictions::decode(bytes).or_else(|| {
-            let author = *Hash::Sha256.digest(bytes).first_chunk()?;
-            let subject = RestrictionTarget::for_all_versions(CKA_STRONGROOM_SUSPENDED, WILDCARD_ID);
-            let except = vec![UNREADABLE_MARKER];
-            let statement = RestrictionStatement { subject, author, number: 1, value: vec![1], except };
-            Some(Restrictions { statements: vec![statement], version_vector: [(author, 1)].into() })
-        })
+        Restrictions::decode(bytes)
+            .or_else(|| Some(Restrictions::stand_in(*Hash::Sha256.digest(bytes).first_chunk()?)))
+    }
+
+    /// Returns the strictest restrictions, for a record that cannot be read. `author` must be that of no other statement.
+    pub fn stand_in(author: RawId) -> Restrictions {
+        let subject = RestrictionTarget::for_all_versions(CKA_STRONGROOM_SUSPENDED, WILDCARD_ID);
+        let except = vec![UNREADABLE_MARKER];
+        let statement = RestrictionStatement { subject, author, number: 1, value: vec![1], except };
+        Restrictions { statements: vec![statement], version_vector: [(author, 1)].into() }
     }
 
     /// Returns whether an unreadable record still restricts this version.

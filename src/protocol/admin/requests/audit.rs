@@ -24,6 +24,8 @@ requests! {
     /// Appends a checkpoint, and sends the entries from the number `from` up to that checkpoint.
     ExportAuditLog as "export_audit_log" {
         from as "from": u64,
+        /// Whether unreadable entries are skipped.
+        partial as "partial": Option<bool>,
     } -> ExportedEntries, "audit export", ReadLog, Reads;
 
     /// Verifies the host's audit log.
@@ -42,6 +44,8 @@ requests! {
         first as "first": u64,
         tip as "tip": (u64, [u8; 32]),
         digest as "digest": [u8; 32],
+        /// Whether the log is damaged, and is removed up to the export's end. `before` is then ignored.
+        damaged as "damaged": Option<bool>,
     } -> Output, "audit prune", PruneLog, Changes;
 }
 

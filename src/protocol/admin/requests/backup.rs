@@ -12,6 +12,8 @@ requests! {
         /// The recovery public keys to encrypt for, as text.
         recovery_keys as "recovery_keys": Vec<String>,
         passphrase as "passphrase": Option<Secret>,
+        /// Whether what is damaged may be left out.
+        partial as "partial": Option<bool>,
     } -> u64, "backup create", Backup, Reads;
 
     /// Tells the host that the client has stored a backup. Repeating it changes nothing.

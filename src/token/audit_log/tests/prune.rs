@@ -115,7 +115,7 @@ fn prune_fails_if_log_was_replaced_concurrently() {
         token.remove_exported_entries(
             read_write_access(&officer),
             &store,
-            "2999-01-01T00:00:00Z",
+            crate::pruning::PruneReason::Older("2999-01-01T00:00:00Z"),
             first,
             exported,
         )

@@ -40,7 +40,15 @@ fn staged_backup_is_released_only_to_a_current_officer() {
     token.create_user(read_write_access(&admin), "carol", Role::Officer, b"pw-carol").unwrap();
     let carol = token.log_in(Role::Officer, Some("carol"), b"pw-carol").unwrap();
     let recipients = [Recipient::Recovery(fixture.public)];
-    let stage = |access| token.stage_backup(access, &recipients, SystemTime::now(), &mut ignore_progress());
+    let stage = |access| {
+        token.stage_backup(
+            access,
+            &recipients,
+            crate::backup::Completeness::Required,
+            SystemTime::now(),
+            &mut ignore_progress(),
+        )
+    };
     assert_eq!(stage(ANONYMOUS_ACCESS).err(), Some(Error::UserNotLoggedIn));
     let staged = stage(read_write_access(&carol)).unwrap();
     token.delete_user(read_write_access(&admin), "carol", true).unwrap();

@@ -97,7 +97,7 @@ fn non_backup_files_are_distinguished_from_corrupt_backups() {
     for (text, error) in [
         (&b""[..], Error::ArgumentsBad),
         (b"SQLite format 3\0", Error::ArgumentsBad),
-        (b"strongroom backup 3\nxxxxxxxxxxxxxx", Error::ArgumentsBad),
+        (b"strongroom backup 4\nxxxxxxxxxxxxxx", Error::ArgumentsBad),
         (b"strongroom backup 1\n", Error::EncryptedDataInvalid),
         (b"strongroom backup 1\n\xff\xff\xff\xff{}", Error::EncryptedDataInvalid),
         (b"strongroom backup 1\n\x02\0\0\0{}0123456789012345678901234567890123", Error::EncryptedDataInvalid),

@@ -215,7 +215,12 @@ fn migration_before_a_pruning_fails_on_a_damaged_record() {
     let token = fixture.token_fixture.open_token();
     assert_eq!(token.migrate_audit_log(), Ok(()));
     let (officer, tip) = (log_in_officer(&token), crate::audit::AuditTip { sequence: 1, hash: [0; 32] });
-    let pruned =
-        token.remove_exported_entries(read_write_access(&officer), &token.store().unwrap(), "", tip, tip);
+    let pruned = token.remove_exported_entries(
+        read_write_access(&officer),
+        &token.store().unwrap(),
+        crate::pruning::PruneReason::Older(""),
+        tip,
+        tip,
+    );
     assert_eq!(pruned, Err(Error::DeviceError));
 }

@@ -58,7 +58,7 @@ fn row_for(mark: Mark<'_>) -> Option<Withdrawal> {
         // Clients come from a backup only with `--with-clients`, which lists them.
         Mark::RevokedClient(_) => None,
         // These only count.
-        Mark::Emergencies | Mark::Migrated(_) => None,
+        Mark::Emergencies | Mark::AuditGaps | Mark::Migrated(_) => None,
     }
 }
 
