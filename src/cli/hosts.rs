@@ -146,6 +146,10 @@ impl HostsReport {
     /// Returns why a host should not get calls, or `None` if it is healthy.
     pub(crate) fn problem(&self, host: &HostDescription) -> Option<Failure> {
         match &host.health {
+            Ok(HostHealth { hosts: HostsInfo { is_partitioned: false, stale_reason: Some(reason), .. }, .. }) => Some(
+                failure!("The host leaves its clients to the others: {reason}.")
+                    .hint("an officer sees the cause with `cluster status`, on that host or with --member."),
+            ),
             Ok(health) => health.is_stale().then(|| {
                 let reason = health.hosts.stale_reason.as_ref().map(|reason| format!(" ({reason})"));
                 failure!(

@@ -118,7 +118,7 @@ pub struct HostsInfo {
     pub name: String,
     /// Whether this host is partitioned from the majority of its cluster, or receives no changes for another reason.
     pub is_partitioned: bool,
-    /// Why the host receives no changes. Build 02bb76b does not say.
+    /// Why the host receives no changes, or else why it prefers that clients use another. Build 02bb76b does not say.
     pub stale_reason: Option<String>,
     /// The public signing keys of all hosts that serve the token, starting with this host's.
     pub keys: Vec<[u8; 32]>,

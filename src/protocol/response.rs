@@ -8,7 +8,7 @@ use crate::native::{MessageReader, MessageWriter};
 use crate::prefetch;
 use crate::reasons::rebuild_error;
 use cryptoki_sys::CK_RV;
-use strongroom_base::error::{Code, Error, Result};
+use strongroom_base::error::{Cause, Code, Error, Result};
 
 const TRAILER_TAG_STATUS: usize = 1;
 const TRAILER_TAG_OBJECT: usize = 2;
@@ -17,6 +17,7 @@ const TRAILER_TAG_PREFETCHED_OBJECT: usize = 4;
 const TRAILER_TAG_MECHANISMS: usize = 5;
 const TRAILER_TAG_SIGNATURE_LENGTH: usize = 6;
 const TRAILER_TAG_CLOSED_KEY: usize = 7;
+const TRAILER_TAG_DAMAGE: usize = 8;
 
 /// The maximum length of a reason that is kept, in bytes.
 const MAX_REASON_LENGTH: usize = 1024;
@@ -45,6 +46,8 @@ pub struct Trailer<'a> {
     pub signature_length: Option<u64>,
     /// Whether the call was refused because its key is not open at this host.
     pub is_key_closed: bool,
+    /// Whether the call failed because of damage in this host's token file.
+    pub is_damage: bool,
 }
 
 /// The state of a session's operations. Every other field is a subset of `active`.
@@ -126,11 +129,14 @@ impl<'a> Response<'a> {
     pub fn error(&self) -> Error {
         /// The maximum number of reasons that are kept, so that a service cannot flood the program's log.
         const MAX_REASONS: usize = 8;
-        let Some(Trailer { reasons, is_key_closed, .. }) = &self.trailer else { return Error::of(self.code) };
+        let Some(Trailer { reasons, is_key_closed, is_damage, .. }) = &self.trailer else {
+            return Error::of(self.code);
+        };
         let reasons = reasons.iter().take(MAX_REASONS);
         let shortened =
             reasons.map(|(code, text)| (*code, &text[..text.floor_char_boundary(MAX_REASON_LENGTH)]));
-        rebuild_error(Code::of(self.code), *is_key_closed, shortened)
+        let error = rebuild_error(Code::of(self.code), *is_key_closed, shortened);
+        if *is_damage { error.with_cause(Cause::DamagedRecord) } else { error }
     }
 }
 
@@ -164,6 +170,7 @@ impl<'a> Trailer<'a> {
                 TRAILER_TAG_MECHANISMS => trailer.mechanisms = Some(field.0),
                 TRAILER_TAG_SIGNATURE_LENGTH => trailer.signature_length = Some(field.word()?),
                 TRAILER_TAG_CLOSED_KEY => trailer.is_key_closed = true,
+                TRAILER_TAG_DAMAGE => trailer.is_damage = true,
                 // Ignore fields from newer services.
                 _ => {}
             }
@@ -183,6 +190,7 @@ impl<'a> Trailer<'a> {
             self.mechanisms.is_some(),
             self.signature_length.is_some(),
             self.is_key_closed,
+            self.is_damage,
         ];
         let repeated = self.objects.len() + self.reasons.len() + self.prefetched_objects.len();
         to.count(repeated + single.into_iter().map(usize::from).sum::<usize>());
@@ -213,6 +221,9 @@ impl<'a> Trailer<'a> {
         if let Some(length) = self.signature_length {
             header(to, TRAILER_TAG_SIGNATURE_LENGTH, 8);
             to.word(length);
+        }
+        if self.is_damage {
+            header(to, TRAILER_TAG_DAMAGE, 0);
         }
         if self.is_key_closed {
             header(to, TRAILER_TAG_CLOSED_KEY, 0);
@@ -250,6 +261,7 @@ mod tests {
             mechanisms: Some(b"mechanisms"),
             signature_length: Some(64),
             is_key_closed: true,
+            is_damage: true,
         };
         let (mut message, body_length) = (body(1), body(1).written().len());
         trailer.write(&mut message);

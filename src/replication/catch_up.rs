@@ -34,6 +34,7 @@ impl Replica<'_> {
         progress: &mut dyn FnMut(u64, u64),
     ) -> std::result::Result<(), ReplicationError> {
         self.revoke_removed_members()?;
+        self.drop_damaged_outbox_entries()?;
         // Retry the records that etcd rejected earlier, because it may accept them now.
         self.etcd.unsendable.clear();
         let first = client.get_prefix(&self.member.etcd_keys.members_prefix()).await?;

@@ -248,11 +248,18 @@ pub fn resync(
     progress: &mut dyn FnMut(u64, u64),
 ) -> std::result::Result<ResyncSummary, ResyncError> {
     let mut host = Replica::new(token, &config.prefix)?;
+    // Reading etcd would not reveal a record that is damaged here and missing there.
+    strongroom_token::damage::check_buckets(
+        &host.member.store,
+        &host.member.store.list_used_buckets()?,
+        &mut || {},
+    )?;
     let Some(sync_lock) = SyncLock::try_acquire(token.path())? else {
         return delegate_resync(&host.member, token, progress);
     };
     let done: ReplicationResult<u64> = block_on(async {
         let mut client = EtcdClient::connect(config).await?;
+        host.repair(&mut client).await?;
         host.request_full_resync("requested by `strongroom cluster resync`");
         host.catch_up(&mut client, progress).await?;
         let lacking = host.member.store.outbox_mark()?;

@@ -31,6 +31,9 @@ impl ReplicationError {
 impl std::fmt::Display for ReplicationError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            ReplicationError::Local(error) if error.is_damage() => {
+                write!(f, "its token file is damaged; `strongroom verify` on that host says what to do")
+            }
             ReplicationError::Local(error) => write!(f, "{}", error.meaning()),
             ReplicationError::Etcd(fault) => write!(f, "{fault}"),
             ReplicationError::Removed => write!(

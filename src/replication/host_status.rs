@@ -53,6 +53,9 @@ pub struct HostStatus {
     /// their [`FEATURE_LEVEL`].
     pub version: String,
     pub feature_level: u32,
+    /// The parts of the host's token file that are known to be damaged (`KnownDamage::parts`).
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<String>,
 }
 
 impl HostStatus {
@@ -95,6 +98,13 @@ impl HostStatus {
             members: token.members()?.iter().map(|member| member.id.to_string()).collect(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level: FEATURE_LEVEL,
+            damaged: token
+                .known_damage()
+                .parts()
+                .into_iter()
+                .filter(|(_, is_damaged)| *is_damaged)
+                .map(|(name, _)| name.into())
+                .collect(),
             ..HostStatus::default()
         })
     }

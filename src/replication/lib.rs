@@ -18,6 +18,7 @@
 //! | `replica` | the state that these work on: `membership` (identity and keys), `etcd_view` (progress in etcd) and `report` |
 //! | `wire`, `rejection` | the format of keys and values in etcd (`store::merge` resolves conflicts between versions of a record) |
 //! | `catch_up`, `pages` | read the changes since this host was last connected, page by page |
+//! | `repair` | replaces damaged records by etcd's copies |
 //! | `restore_detection` | detects that etcd was restored from an older snapshot |
 //! | `join`, `epochs` | admit new hosts; rotate the cluster's keys, which locks out a removed host |
 //! | `missed_changes` | tracks what a removed host changed while this one was away |
@@ -81,6 +82,7 @@ mod receive;
 mod recognition;
 mod reencryption;
 mod rejection;
+mod repair;
 mod replica;
 mod report;
 mod restore_detection;

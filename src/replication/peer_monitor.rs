@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::time::unix_seconds;
 use strongroom_model::Id;
+use strongroom_store::KnownDamage;
 use strongroom_store::sync_lock::{MemberSyncState, MemberSyncStatus};
 use strongroom_token::replica::clock::boot_time_by_clock;
 
@@ -94,6 +95,7 @@ impl PeerState {
         (self.revision, self.last_update, self.public.heard) = (revision, now, time);
         self.public.status_time = clock;
         self.status.clone_from(status);
+        self.public.is_damaged = status.damaged.iter().any(|part| part != KnownDamage::AUDIT_LOG);
         self.public.build =
             Some((status.version.chars().take(MAX_VERSION_LENGTH).collect(), status.feature_level));
         if let Some(checkpoint) = status.exact_digest() {

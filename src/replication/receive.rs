@@ -10,12 +10,16 @@
 
 use super::etcd_client::EtcdChange;
 use super::etcd_messages::KeyValue;
+use super::repair::skip_if_damaged;
 use super::replica::Replica;
+use super::send::mark_as_sent;
 use super::wire::{self, ValueRejection};
-use strongroom_base::error::{Error, Result, printable};
+use strongroom_base::error::{Cause, Error, Result, printable};
 use strongroom_model::Id;
 use strongroom_store::merge::{MergeOutcome, resolve_conflict, resolve_conflict_with_unreplicated};
-use strongroom_store::{OutboxPriority, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
+use strongroom_store::{
+    OutboxPriority, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction, bucket_number_of,
+};
 use strongroom_token::WriteAuditLog;
 use strongroom_token::accounts::reconciliation;
 use strongroom_token::audit::{Event, PendingAuditEntry};
@@ -119,7 +123,30 @@ impl Replica<'_> {
         self.apply_incoming_records(incoming).map(|()| deferred)
     }
 
+    /// Applies records in one transaction, or if that meets damage one by one, so that the damage stops no other.
     fn apply_incoming_records(&mut self, incoming: Vec<IncomingRecord>) -> Result<()> {
+        match skip_if_damaged(self.apply_together(&incoming))? {
+            Some(()) => Ok(()),
+            None => incoming.iter().try_for_each(|one| self.apply_despite_damage(one)),
+        }
+    }
+
+    fn apply_despite_damage(&mut self, incoming: &IncomingRecord) -> Result<()> {
+        let alone = std::slice::from_ref(incoming);
+        let (None, Ok(row)) = (skip_if_damaged(self.apply_together(alone))?, &incoming.record) else {
+            return Ok(());
+        };
+        self.repair_bucket(bucket_number_of(incoming.id), vec![row.clone()])?;
+        match self.apply_together(alone) {
+            // Later values must not be verified as if an epoch had not begun, or a member not been removed.
+            Err(error) if error.is(Cause::DamagedRecord) && !changes_trust_or_epoch(&row.record.header) => {
+                self.skip_value(row, incoming.revision)
+            }
+            applied => applied,
+        }
+    }
+
+    fn apply_together(&mut self, incoming: &[IncomingRecord]) -> Result<()> {
         if incoming.is_empty() {
             return Ok(());
         }
@@ -128,7 +155,7 @@ impl Replica<'_> {
             let mut new = change
                 .insert_new_remote_records(incoming.iter().filter_map(|one| one.record.as_ref().ok()))?;
             let (mut discarded, mut taken) = (Vec::new(), new.len() as u64);
-            for one in &incoming {
+            for one in incoming {
                 // The bulk insert has already stored the first version of each new record. Merge all other records one
                 // by one.
                 if one.record.is_err() || !new.remove(&one.id) {
@@ -148,8 +175,11 @@ impl Replica<'_> {
         for id in discarded {
             log::warn!("cluster: a local change to {id} lost a conflict with another member's change");
         }
-        for one in &incoming {
-            one.record.iter().for_each(|row| self.etcd.record_stored(&row.record.header, one.revision));
+        for one in incoming {
+            if let Ok(row) = &one.record {
+                self.etcd.record_stored(&row.record.header, one.revision);
+                self.repairs.record_applied(one.id);
+            }
         }
         if let Some(IncomingRecord { id, record: Ok(last), .. }) = incoming.last() {
             match last.record.header.kind {
@@ -285,10 +315,10 @@ fn changes_trust_or_epoch(header: &RecordHeader) -> bool {
     header.kind == RecordKind::Epoch || header.is_tombstone_of(RecordKind::Member)
 }
 
-/// Queues this host's version of a record for sending again, if there is one.
+/// Queues this host's version of a record for sending again, if there is an intact one.
 pub(crate) fn queue_record_for_resend(change: &mut WriteTransaction<'_>, id: Id) -> Result<()> {
     // An older build may have stored a malformed record. Two hosts would reject and resend it to each other forever.
-    match change.full_record(id)? {
+    match skip_if_damaged(change.full_record(id))?.flatten() {
         Some(row) if members::is_replicable(change, &row.record) => {
             let header = &row.record.header;
             let is_needed_first = header.kind == RecordKind::Member || changes_trust_or_epoch(header);
@@ -334,7 +364,7 @@ fn merge_record(
     };
     match verdict {
         MergeOutcome::Identical => {
-            change.mark_replicated(remote)?;
+            mark_as_sent(change, remote)?;
             countersign_member_record(change, incoming).map(|()| false)
         }
         MergeOutcome::KeepLocal => {
@@ -401,6 +431,6 @@ impl Replica<'_> {
     }
 
     pub(crate) fn mark_sent(&self, sent: &[RecordRow]) -> Result<()> {
-        self.member.write(|change| sent.iter().try_for_each(|row| change.mark_replicated(row)))
+        self.member.write(|change| sent.iter().try_for_each(|row| mark_as_sent(change, row)))
     }
 }

@@ -17,7 +17,7 @@ use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_store::{OutboxMark, OutboxPriority, ReencryptCursor};
+use strongroom_store::{OutboxMark, OutboxPriority, ReadRecords, ReencryptCursor};
 use strongroom_token::WriteAuditLog;
 use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::cluster::epochs;
@@ -46,17 +46,15 @@ pub(crate) struct ReencryptionProgress {
 
 #[derive(Default)]
 pub(crate) enum Reencryption {
-    /// `found` says whether this pass has found a record of an earlier epoch.
-    ScanFile {
-        cursor: ReencryptCursor,
-        found: bool,
-    },
+    ScanFile(ReencryptCursor),
     /// The scan of etcd waits for this time, and until these records have left the outbox.
     Wait {
         until: Instant,
         queued: OutboxMark,
     },
     ScanEtcd(EtcdScan),
+    /// Only damaged records still need an earlier secret.
+    AwaitRepair,
     #[default]
     Idle,
 }
@@ -85,16 +83,17 @@ impl Reencryption {
         if host.report.reencryption.epoch != epoch {
             *self = Reencryption::Idle;
         }
-        host.report.reencryption.is_working = !matches!(self, Reencryption::Wait { .. });
+        host.report.reencryption.is_working =
+            !matches!(self, Reencryption::Wait { .. } | Reencryption::AwaitRepair);
         *self = match self {
             Reencryption::Idle => {
                 // These may have waited for a new epoch, also if this host has begun it.
                 host.etcd.unsendable.clear();
                 let remaining = host.member.store.records_needing_reencryption()?;
                 host.report.reencryption = ReencryptionProgress { epoch, remaining, is_working: true };
-                Reencryption::ScanFile { cursor: ReencryptCursor::default(), found: false }
+                Reencryption::ScanFile(ReencryptCursor::default())
             }
-            Reencryption::ScanFile { cursor, found } => reencrypt_batch_in_file(host, *cursor, *found)?,
+            Reencryption::ScanFile(cursor) => reencrypt_batch_in_file(host, *cursor)?,
             Reencryption::Wait { until, queued } => {
                 if *until > Instant::now()
                     || is_left_to_another(host)?
@@ -110,8 +109,12 @@ impl Reencryption {
             }
             Reencryption::ScanEtcd(_) => {
                 discard_earlier_epochs(host)?;
-                Reencryption::Idle
+                Reencryption::AwaitRepair
             }
+            Reencryption::AwaitRepair if !host.member.token.known_damage().buckets.is_empty() => {
+                return Ok(false);
+            }
+            Reencryption::AwaitRepair => Reencryption::Idle,
         };
         Ok(true)
     }
@@ -121,18 +124,14 @@ impl Reencryption {
     }
 }
 
-fn reencrypt_batch_in_file(
-    host: &mut Replica<'_>,
-    cursor: ReencryptCursor,
-    found: bool,
-) -> Result<Reencryption> {
+fn reencrypt_batch_in_file(host: &mut Replica<'_>, cursor: ReencryptCursor) -> Result<Reencryption> {
     let progress = &mut host.report.reencryption;
     match host.member.write(|change| change.reencrypt_batch(cursor, REENCRYPT_BATCH_SIZE))? {
         Some(cursor) => {
             progress.remaining = progress.remaining.saturating_sub(REENCRYPT_BATCH_SIZE as u64).max(1);
-            Ok(Reencryption::ScanFile { cursor, found: true })
+            Ok(Reencryption::ScanFile(cursor))
         }
-        None if found => Ok(Reencryption::ScanFile { cursor: ReencryptCursor::default(), found: false }),
+        None if cursor.has_changed_records => Ok(Reencryption::ScanFile(ReencryptCursor::default())),
         None => {
             progress.remaining = 0;
             log::info!(
@@ -231,6 +230,10 @@ fn queue_old_values(host: &mut Replica<'_>, values: Vec<KeyValue>) -> Result<boo
         ids.push(id);
     }
     host.apply_page(unread, &mut HashSet::new())?;
+    if !host.member.token.known_damage().buckets.is_empty() {
+        // Another member sends a record that is damaged here.
+        ids.retain(|id| host.member.store.full_record(*id).is_ok());
+    }
     if !ids.is_empty() {
         host.member.write(|change| ids.iter().try_for_each(|id| queue_record_for_resend(change, *id)))?;
     }

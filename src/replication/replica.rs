@@ -4,6 +4,7 @@
 use super::error::ReplicationError;
 use super::etcd_view::EtcdView;
 use super::membership::Membership;
+use super::repair::Repairs;
 use super::report::ReplicationReport;
 use strongroom_base::error::Result;
 use strongroom_store::{ReadRecords, ReplicationPosition};
@@ -17,6 +18,7 @@ pub(crate) struct Replica<'a> {
     pub member: Membership<'a>,
     pub etcd: EtcdView,
     pub report: ReplicationReport,
+    pub repairs: Repairs,
 }
 
 impl<'a> Replica<'a> {
@@ -24,7 +26,12 @@ impl<'a> Replica<'a> {
     /// of a cluster, or this host was removed from it.
     pub(crate) fn new(token: &'a Token, prefix: &str) -> Result<Replica<'a>> {
         let member = Membership::new(token, prefix)?;
-        Ok(Replica { etcd: EtcdView::new(&member.store)?, member, report: ReplicationReport::default() })
+        Ok(Replica {
+            etcd: EtcdView::new(&member.store)?,
+            member,
+            report: ReplicationReport::default(),
+            repairs: Repairs::default(),
+        })
     }
 
     /// Requests a full resync if the previous replicating process on this host skipped an etcd value. That process may

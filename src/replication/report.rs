@@ -36,6 +36,8 @@ pub struct ReplicationMetrics {
     pub sent: u64,
     /// The number of other members' records that this host has stored.
     pub received: u64,
+    /// The number of damaged records that were replaced by etcd's copies.
+    pub repaired: u64,
     pub refused: u64,
     /// The number of local changes that lost a conflict and were discarded.
     pub lost_conflicts: u64,

@@ -12,6 +12,7 @@ use super::host_status::HostStatus;
 use super::name_lookup::LookupMode;
 use super::quota_monitor::QuotaMonitor;
 use super::reencryption::Reencryption;
+use super::repair::skip_if_damaged;
 use super::replica::Replica;
 use super::sync_tracker::SyncTracker;
 use super::{ReplicationMetrics, block_on, status};
@@ -222,7 +223,7 @@ pub(crate) async fn replicate(
             }
             ReplicationError::Local(error) if state.host.member.is_valid() => {
                 error.log();
-                error.meaning().to_owned()
+                ReplicationError::Local(error).to_string()
             }
             // The token file was recreated, or now belongs to another cluster.
             ReplicationError::Local(error) => return Err(error),
@@ -316,7 +317,8 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
 
     async fn connect_and_replicate(&mut self) -> std::result::Result<Infallible, ReplicationError> {
         // A managed etcd is closed to a removed host, which learns of its removal from the other hosts.
-        self.host.revoke_removed_members()?;
+        // Catching up does this again, after the repair of a damaged record.
+        skip_if_damaged(self.host.revoke_removed_members())?;
         if self.host.etcd.removed {
             return Err(ReplicationError::Removed);
         }
@@ -331,6 +333,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         }
         self.update_doubt();
         self.sync_lock.publish_status(&self.host.report.condition)?;
+        self.host.repair(&mut client).await?;
         self.host.etcd.needs_full_resync |= self.sync_lock.pending_resync_request().is_some();
         loop {
             match self.stay_in_sync(&mut client).await {
@@ -513,6 +516,11 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         client: &mut EtcdClient,
         published: &mut Option<(Instant, HostStatus)>,
     ) -> std::result::Result<(), ReplicationError> {
+        let resync_request = self.sync_lock.pending_resync_request();
+        if resync_request.is_some() {
+            self.host.repairs.retry_now();
+        }
+        self.host.repair(client).await?;
         let position = self.host.etcd.position;
         self.host.save_position(position)?;
         self.host.save_epoch_conflict()?;
@@ -524,7 +532,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         if self.config.managed().is_none() {
             self.quota_monitor.check(&mut self.host, client).await?;
         }
-        if let Some(request) = self.sync_lock.pending_resync_request() {
+        if let Some(request) = resync_request {
             self.host.request_full_resync("requested by `strongroom cluster resync`");
             self.catch_up_with_progress(client).await?;
             self.sync_lock.complete_resync_request(&request);

@@ -4,6 +4,7 @@
 use super::error::ReplicationError;
 use super::etcd_client::{ConditionalPut, EtcdChange, EtcdClient, EtcdError};
 use super::etcd_messages::KeyValue;
+use super::repair::skip_if_damaged;
 use super::replica::Replica;
 use super::wire::{self, ValueRejection};
 use std::collections::HashSet;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_store::merge::{MergeOutcome, resolve_conflict_with_unreplicated};
-use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow};
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
 use strongroom_token::accounts::reconciliation;
 use strongroom_token::cluster::capacity::is_urgent_record;
 
@@ -42,6 +43,14 @@ struct SentBatch {
 
 fn is_user(row: &RecordRow) -> bool {
     row.record.header.content_kind() == RecordKind::User
+}
+
+/// Records that etcd has this version of a record.
+pub(crate) fn mark_as_sent(change: &mut WriteTransaction<'_>, row: &RecordRow) -> Result<()> {
+    if reconciliation::may_hold_unique_data(row) {
+        change.note_as_sent(&row.record.header)?;
+    }
+    change.mark_replicated(row)
 }
 
 impl Replica<'_> {
@@ -116,9 +125,18 @@ impl Replica<'_> {
             }
             // Re-encrypt records that use an old cluster key before sending them, because other members may already
             // have discarded that key.
-            self.member.write(|change| {
-                stale.iter().try_for_each(|header| change.reencrypt_record(header.kind, header.id))
+            let blocked = self.member.write(|change| {
+                let mut blocked = Vec::new();
+                for header in &stale {
+                    blocked.extend(
+                        skip_if_damaged(change.reencrypt_record(header.kind, header.id))?
+                            .is_none()
+                            .then_some((header.id, *header)),
+                    );
+                }
+                Ok(blocked)
             })?;
+            self.etcd.unsendable.extend(blocked);
         }
     }
 
@@ -173,7 +191,7 @@ impl Replica<'_> {
         self.etcd.update_newest(&witness.0, &witness.1, revision);
         self.member.write(|change| {
             self.etcd.newest.as_ref().map_or(Ok(()), |newest| newest.save(change))?;
-            records.iter().try_for_each(|row| change.mark_replicated(row))
+            records.iter().try_for_each(|row| mark_as_sent(change, row))
         })?;
         records.iter().for_each(|row| self.etcd.record_signer(&row.record.header, self.member.signer.id));
         records.iter().for_each(|row| self.etcd.record_stored(&row.record.header, revision));

@@ -129,7 +129,7 @@ pub(crate) async fn publish_host_status(
     let send_lag = host.report.send_lag.measure(&host.member.store, &host.etcd, Instant::now())?;
     let mut now = HostStatus {
         pending_seconds: Some(send_lag.as_secs()),
-        revision: host.etcd.position.revision,
+        revision: host.repairs.limit_revision(host.etcd.position.revision),
         newest: host.report.metrics.newest_revision,
         refused: host.report.condition.refused,
         last_error: rejection

@@ -178,6 +178,9 @@ impl ServedConnection<'_> {
                 let code = error.code();
                 match error.is(Cause::KeyClosed) {
                     true => write(&[("error", &code), ("reasons", &reasons), ("closed", &true)]),
+                    false if error.is_damage() => {
+                        write(&[("error", &code), ("reasons", &reasons), ("damaged", &true)])
+                    }
                     false => write(&[("error", &code), ("reasons", &reasons)]),
                 }
             }

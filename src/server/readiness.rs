@@ -14,6 +14,7 @@ pub enum NotReady {
     TokenUnusable,
     SelfTestFailed,
     Stale,
+    Damaged,
     Draining,
     Unresponsive,
     Unreachable,
@@ -33,6 +34,9 @@ impl NotReady {
             NotReady::SelfTestFailed => "self_test_failed: a key store cannot be used; see the log",
             NotReady::Stale => {
                 "stale: this host is not in sync with its cluster; run `strongroom cluster status`"
+            }
+            NotReady::Damaged => {
+                "damaged: a token's file is damaged, and another member's is not; run `strongroom verify`"
             }
             NotReady::Draining => "draining: this process is draining or shutting down",
             NotReady::Unresponsive => {
@@ -56,6 +60,7 @@ impl Readiness {
     /// Checks that each token opens, and is in sync with its cluster if it has one. Never waits for etcd.
     pub fn of_tokens<'a>(tokens: impl IntoIterator<Item = &'a Token>) -> Readiness {
         let find_cause = |token: &Token| match token.check_opens() {
+            Ok(()) if token.yields_to_sound_member() => Some(NotReady::Damaged),
             Ok(()) => token.freshness().stale_reason.map(|_| NotReady::Stale),
             Err(OpenFailure::Missing) => Some(NotReady::TokenMissing),
             Err(OpenFailure::Replaced) => Some(NotReady::TokenReplaced),

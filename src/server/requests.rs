@@ -103,10 +103,18 @@ impl<'a> RequestExecutor<'a> {
             let is_privileged = || self.client.caller().account.is_privileged();
             let shown = error.as_ref().map(|error| reasons::filter_for_pkcs11_call(error, is_privileged()));
             let reasons = shown.iter().flatten().map(|(code, text)| (*code, &**text)).collect();
+            let is_damage = error.as_ref().is_some_and(Error::is_damage);
             let is_key_closed = error.is_some_and(|error| error.is(Cause::KeyClosed));
             let prefetch = Prefetch::gather(library, function, request);
-            Trailer { status, objects: objects.collect(), reasons, is_key_closed, ..prefetch.to_trailer() }
-                .write(response);
+            Trailer {
+                status,
+                objects: objects.collect(),
+                reasons,
+                is_key_closed,
+                is_damage,
+                ..prefetch.to_trailer()
+            }
+            .write(response);
         }
         Ok(code)
     }

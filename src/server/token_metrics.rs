@@ -74,6 +74,9 @@ impl TokenMetrics {
         for monitored in self.0.iter() {
             let is_up = monitored.token.check_opens().is_ok();
             monitored.set(&gauges.up, None, is_up.into());
+            for (part, is_damaged) in monitored.token.known_damage().parts() {
+                monitored.set(&gauges.damaged, Some(("part", part)), is_damaged.into());
+            }
             if is_up {
                 // Each part is useful without the others.
                 let _ = monitored.measure_inventory(&gauges, now).inspect_err(Error::log);
@@ -166,6 +169,7 @@ type GaugeFamily = Family<Vec<(&'static str, String)>, Gauge>;
 #[derive(Default)]
 struct Gauges {
     up: GaugeFamily,
+    damaged: GaugeFamily,
     users: GaugeFamily,
     locked_users: GaugeFamily,
     objects: GaugeFamily,
@@ -181,6 +185,11 @@ struct Gauges {
 impl Gauges {
     fn register(self, token: &mut Registry) {
         token.register("up", "Whether the token opens", self.up);
+        token.register(
+            "damaged",
+            "Whether this part of the token's file is known to be damaged",
+            self.damaged,
+        );
         token.register("users", "Users of the token", self.users);
         token.register(
             "locked_users",

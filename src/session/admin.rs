@@ -17,7 +17,7 @@ use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::Template;
 use strongroom_model::token::{Handle, HostsInfo, Role, SlotSettings, UserListing};
 use strongroom_store::{create_file, open_side_file};
-use strongroom_token::replica::freshness::SyncVerdict;
+use strongroom_token::replica::freshness::{StaleReason, SyncVerdict};
 use strongroom_token::{Access, Login, Token, UserInfo};
 
 pub struct LocalSession {
@@ -182,7 +182,8 @@ pub fn describe_hosts(token: &Token) -> Result<HostsInfo> {
         name,
         names: Some(names),
         is_partitioned: stale_reason.is_some(),
-        stale_reason,
+        stale_reason: stale_reason
+            .or_else(|| token.yields_to_sound_member().then(|| StaleReason::Damaged.to_string())),
         keys: [own.public].into_iter().chain(others.iter().map(|member| member.signing_key)).collect(),
     })
 }

@@ -55,6 +55,12 @@ impl Execute<RecoverCluster> for Host<'_> {
         for warning in token.freshness().agent.into_iter().flat_map(|agent| agent.etcd_warnings) {
             self.notice(format!("Warning: {warning}. A new etcd gets the same objects, so delete some."));
         }
+        if token.known_damage().fails_calls() {
+            self.notice(
+                "Warning: this host has damaged records, which `strongroom verify` names. Unless another survivor has them, the \
+                 cluster lacks them: restore each key with `strongroom backup restore FILE --merge --only-key ID`.".to_owned(),
+            );
+        }
         token.begin_cluster_recovery(self.access(), &ids)?;
         cluster.announce_removals()?;
         cluster.replace_etcd()?;

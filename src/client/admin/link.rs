@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
 use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, DecodeLimits, DecodeResult, Field, Fields, Reader};
-use strongroom_base::error::{Code, Error, Result};
+use strongroom_base::error::{Cause, Code, Error, Result};
 use strongroom_model::config::Address;
 use strongroom_protocol::admin::calls::CallRequest;
 use strongroom_protocol::admin::{ADMIN_PROTOCOL_BYTE, RESUME_MESSAGE_NAME, frame};
@@ -184,7 +184,13 @@ fn decode_result<T>(
         let reasons: Option<Vec<(Code, String)>> = response.take("reasons")?;
         let is_key_closed = response.take::<Option<bool>>("closed")? == Some(true);
         let reasons = reasons.iter().flatten().map(|(code, text)| (*code, &**text));
-        return Ok(LinkReply::Executed(Err(rebuild_error(code, is_key_closed, reasons))));
+        let error = rebuild_error(code, is_key_closed, reasons);
+        let is_damage = response.take::<Option<bool>>("damaged")? == Some(true);
+        return Ok(LinkReply::Executed(Err(if is_damage {
+            error.with_cause(Cause::DamagedRecord)
+        } else {
+            error
+        })));
     }
     Ok(LinkReply::Executed(Ok(take(response)?)))
 }

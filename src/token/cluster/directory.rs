@@ -15,7 +15,7 @@ use crate::transaction::WriteDurability;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_base::time::unix_now;
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::Id;
@@ -177,7 +177,7 @@ impl Token {
         let mut directory = Directory { token: store.token_id(), ..Directory::default() };
         if store.member_id()?.is_some() {
             directory.lists =
-                collect_lists(&directory::load_entries(&*store)?, &MemberHistory::load(&*store)?);
+                collect_lists(&directory::load_intact_entries(&*store)?, &MemberHistory::load(&*store)?);
             directory.addresses =
                 self.published_addresses()?.into_iter().map(|address| address.signed).collect();
         }
@@ -192,8 +192,12 @@ impl Token {
             return Ok(DirectoryStamp { headers, standalone_host, ..DirectoryStamp::default() });
         }
         let number = MemberHistory::load(&*store)?.present.number;
-        let is_outdated =
-            list_signatures(&directory::load_entries(&*store)?).any(|(list, _)| list.number > number);
+        let entries = match directory::load_entries(&*store) {
+            // A repair changes no header, so this stamp is never current.
+            Err(error) if error.is(Cause::DamagedRecord) => return Ok(DirectoryStamp::default()),
+            entries => entries?,
+        };
+        let is_outdated = list_signatures(&entries).any(|(list, _)| list.number > number);
         Ok(DirectoryStamp {
             headers,
             outdated_number: is_outdated.then_some(number),
@@ -235,7 +239,7 @@ impl Token {
 
     /// Returns the addresses that the present members have published, in the order of their keys.
     pub fn published_addresses(&self) -> Result<Vec<PublishedAddress>> {
-        let entries = directory::load_entries(&*self.store()?)?;
+        let entries = directory::load_intact_entries(&*self.store()?)?;
         let hosts: BTreeSet<_> = self.members()?.iter().map(|member| member.signing_key).collect();
         let addresses = hosts.iter().filter_map(|host| find_address(&entries, host));
         Ok(addresses.map(|(_, address)| address.clone()).take(MAX_MEMBERS).collect())

@@ -9,10 +9,10 @@ use crate::records::class::{RecordClass, generate_directory_id};
 use crate::records::client::RECORD_KEY_DERIVATION_LABEL;
 use crate::records::issuer::Issuer;
 use strongroom_base::codec::{DecodeLimits, Fields, Reader, Writer};
-use strongroom_base::error::Result;
+use strongroom_base::error::{Cause, Result};
 use strongroom_model::Id;
 use strongroom_protocol::directory::{MAX_MEMBERS, MemberAddress, SignedMemberList};
-use strongroom_store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
+use strongroom_store::{BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction};
 
 /// The tag of the search term, with an empty value, that all directory records have.
 const SEARCH_TERM_TAG: u64 = 50;
@@ -90,14 +90,26 @@ pub(crate) fn list_headers(records: &impl ReadRecords) -> Result<Vec<RecordHeade
 
 /// Loads all entries. Any member can write any record, so one that cannot be decrypted or decoded is skipped.
 pub(crate) fn load_entries(records: &impl ReadRecords) -> Result<Vec<(RecordHeader, DirectoryEntry)>> {
-    let (key, mut entries) = (records.derived_secret(RECORD_KEY_DERIVATION_LABEL), Vec::new());
-    for header in list_headers(records)? {
-        let Some(record) = records.load_current(header.id)? else { continue };
-        let body = records.decrypt_body(&record, BodyKey::Data(&key)).ok();
-        entries
-            .extend(body.and_then(|body| DirectoryEntry::decode(&body)).map(|entry| (record.header, entry)));
-    }
-    Ok(entries)
+    load_each_entry(records)?.collect()
+}
+
+/// Like [`load_entries`], but also skips damaged records. A host needs the others to reach the members that repair it.
+pub(crate) fn load_intact_entries(records: &impl ReadRecords) -> Result<Vec<(RecordHeader, DirectoryEntry)>> {
+    load_each_entry(records)?
+        .filter(|entry| !entry.as_ref().is_err_and(|error| error.is(Cause::DamagedRecord)))
+        .collect()
+}
+
+fn load_each_entry(
+    records: &impl ReadRecords,
+) -> Result<impl Iterator<Item = Result<(RecordHeader, DirectoryEntry)>>> {
+    let key = records.derived_secret(RECORD_KEY_DERIVATION_LABEL);
+    let decode = move |record: Record| {
+        let body = records.decrypt_body(&record, BodyKey::Data(&key)).ok()?;
+        Some((record.header, DirectoryEntry::decode(&body)?))
+    };
+    let load = move |header: RecordHeader| Ok(records.load_current(header.id)?.and_then(&decode));
+    Ok(list_headers(records)?.into_iter().map(load).filter_map(Result::transpose))
 }
 
 /// Stores an encoded entry in a new record, or as the next version of the record `replaced`.

@@ -99,6 +99,8 @@ pub enum StaleReason {
     CatchingUp,
     /// The process with this PID reports no problem, but has confirmed nothing.
     Stalled(u32),
+    /// The host is in sync, and only tells its clients that it is stale ([`Token::yields_to_sound_member`]).
+    Damaged,
 }
 
 impl StaleReason {
@@ -132,6 +134,7 @@ impl StaleReason {
             StaleReason::Connecting => "connecting",
             StaleReason::CatchingUp => "catching_up",
             StaleReason::Stalled(_) => "stalled",
+            StaleReason::Damaged => "damaged",
         }
     }
 }
@@ -145,6 +148,7 @@ impl fmt::Display for StaleReason {
             StaleReason::InDoubt(reason) | StaleReason::Disconnected(reason) => to.write_str(reason),
             StaleReason::Connecting => to.write_str("replication is still connecting to etcd"),
             StaleReason::CatchingUp => to.write_str("it is catching up with etcd"),
+            StaleReason::Damaged => to.write_str("its token file is damaged, and another member's is not"),
             StaleReason::Stalled(pid) => write!(
                 to,
                 "the replicating process (pid {pid}) has stalled, or etcd is not delivering changes to it"
