@@ -363,6 +363,11 @@ impl AgentHooks for Hooks {
         self.peers.have_same_members()
     }
 
+    fn generation(&self) -> Option<u64> {
+        let Generation { number, nonce } = self.peers.own_report().generation?;
+        Some(u64::from(number) << 32 | u64::from(nonce))
+    }
+
     fn on_lock_wait(&self, reason: &str) {
         log::warn!("cluster: {reason}");
     }

@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn host_message_encoding_is_stable() {
-        let notice = HostNotice { availability: Availability::Draining, directory_digest: 7 };
+        let notice = HostNotice { availability: Availability::Draining, directory_digest: 7, progress: None };
         for (declines, first) in [(false, 0xfe), (true, 0xfd)] {
             let (message, mut written) = (HostMessage { notice, declines }, MessageWriter::default());
             message.write(&mut written);

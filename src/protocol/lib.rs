@@ -21,6 +21,7 @@ pub mod native;
 pub mod notice;
 pub mod reasons;
 pub mod receive_buffer;
+pub mod sync_progress;
 pub mod trust;
 
 // Unix only, because these carry PKCS#11 structures in their Linux C layout.

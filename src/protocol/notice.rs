@@ -1,6 +1,8 @@
 //! What a host tells a client about its own state. A notice travels with responses, so a running program learns of a
 //! change with its next call.
 
+use crate::sync_progress::SyncProgress;
+
 /// Whether a host should get calls. The order is the client's preference, the best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Availability {
@@ -8,7 +10,7 @@ pub enum Availability {
     Fresh = 1,
     /// The host is in sync, but its operator has asked clients to leave.
     Draining = 2,
-    /// The host may have missed changes, such as a suspension.
+    /// The host may have missed changes, such as a suspension, or has damage that another member lacks.
     Stale = 3,
     /// The host refuses calls, for one of the [`REFUSAL_CAUSES`].
     Refusing = 4,
@@ -36,6 +38,8 @@ pub struct HostNotice {
     /// The digest of the host's whole directory. When it changes, the client
     /// requests the directory again.
     pub directory_digest: u64,
+    /// How much a stale host knows. Other hosts, and those before release 0.7.0, do not say.
+    pub progress: Option<SyncProgress>,
 }
 
 impl HostNotice {
@@ -47,19 +51,22 @@ impl HostNotice {
         self.directory_digest > HostNotice::LOST_DIRECTORY_DIGEST
     }
 
-    /// Encodes the availability as one byte, and then the digest as a little-endian word.
-    pub fn encode(&self) -> [u8; 9] {
-        let mut bytes = [self.availability as u8; 9];
-        bytes[1..].copy_from_slice(&self.directory_digest.to_le_bytes());
+    /// Encodes the availability as one byte, the digest as a little-endian word, and then any progress.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = vec![self.availability as u8];
+        bytes.extend_from_slice(&self.directory_digest.to_le_bytes());
+        bytes.extend(self.progress.iter().flat_map(SyncProgress::encode));
         bytes
     }
 
     /// Decodes a notice, and ignores any bytes that a later release has appended.
     pub fn decode(bytes: &[u8]) -> Option<HostNotice> {
-        let (availability, digest) = bytes.split_first()?;
+        let (availability, rest) = bytes.split_first()?;
+        let (digest, progress) = rest.split_first_chunk()?;
         Some(HostNotice {
             availability: Availability::from_byte(*availability),
-            directory_digest: u64::from_le_bytes(*digest.first_chunk()?),
+            directory_digest: u64::from_le_bytes(*digest),
+            progress: SyncProgress::decode(progress),
         })
     }
 }

@@ -68,6 +68,14 @@ impl<'a> Replica<'a> {
         Ok(())
     }
 
+    /// Stores the generation of the etcd with which this host has just caught up.
+    pub(crate) fn save_generation(&self, generation: u64) -> Result<()> {
+        if self.member.store.read_progress()?.generation == generation {
+            return Ok(());
+        }
+        self.member.write(|change| change.set_generation(self.etcd.position.etcd_cluster_id, generation))
+    }
+
     /// Returns why this host may lack changes although it has read all of etcd, as a clause.
     pub(crate) fn find_doubt(&self) -> Option<String> {
         let gap = "its etcd lacks revisions that other members have applied";

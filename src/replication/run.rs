@@ -84,6 +84,10 @@ pub trait AgentHooks {
     fn knows_all_removals(&self) -> bool {
         false
     }
+    /// Returns the generation of the managed etcd, as `SyncProgress` has it.
+    fn generation(&self) -> Option<u64> {
+        None
+    }
 
     /// Completes when the process is to stop.
     fn stopped(&self) -> impl Future<Output = ()>;
@@ -564,6 +568,9 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         let began = boot_clock();
         self.host.catch_up(client, &mut progress).await?;
         let host = &mut self.host;
+        if let Some(generation) = self.agent.generation() {
+            host.save_generation(generation)?;
+        }
         self.queued_at_catch_up = host.member.store.outbox_mark()?;
         self.sync_tracker = SyncTracker::new(host.etcd.position.revision);
         self.sync_tracker.record_read(began, host.etcd.position.revision);

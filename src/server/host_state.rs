@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use strongroom_protocol::notice::{Availability, HostNotice};
+use strongroom_protocol::sync_progress::SyncProgress;
+use strongroom_store::StoredProgress;
 use strongroom_store::sync_time::boot_clock;
 use strongroom_token::Token;
 use strongroom_token::replica::freshness::{Freshness, STALE_AFTER, StaleReason};
@@ -36,6 +38,9 @@ pub(crate) struct ServingState {
     cached: AtomicU64,
     /// What the last check found. The lock also makes concurrent callers share one check.
     last_check: Mutex<Option<Freshness>>,
+    /// What the token file said about its replication at the last check that found the host stale, and when the host was
+    /// last in sync.
+    progress: Mutex<(StoredProgress, Option<Duration>)>,
     directory_digest: AtomicU64,
     /// From the last check, for callers that must not wait for the next.
     has_live_peer: AtomicBool,
@@ -63,6 +68,7 @@ impl ServingState {
             drain,
             cached,
             last_check: Mutex::new(None),
+            progress: Mutex::default(),
             directory_digest,
         }
     }
@@ -93,7 +99,17 @@ impl ServingState {
             0 if availability == Availability::Stale => HostNotice::LOST_DIRECTORY_DIGEST,
             digest => digest,
         };
-        HostNotice { availability, directory_digest }
+        let progress = (availability == Availability::Stale).then(|| self.describe_progress(now));
+        HostNotice { availability, directory_digest, progress }
+    }
+
+    #[cold]
+    fn describe_progress(&self, now: Duration) -> SyncProgress {
+        let (StoredProgress { position, generation }, synced_at) = *self.progress.lock();
+        // A notice is sent whenever it changes, so it counts whole seconds.
+        let age = synced_at.map(|time| Duration::from_secs(now.saturating_sub(time).as_secs()));
+        let revision = position.revision.try_into().unwrap_or_default();
+        SyncProgress { age, generation, etcd: position.etcd_cluster_id, revision }
     }
 
     /// Returns the present state, and what it is based on.
@@ -143,6 +159,13 @@ impl ServingState {
         freshness.synced_at = freshness.synced_at.max(remembered);
         if !freshness.is_member && self.dialled_as_member_at.lock().is_some_and(|at| now < at + STALE_AFTER) {
             freshness.stale_reason = Some(StaleReason::InDoubt(FORGOTTEN_MEMBERSHIP.into()));
+        }
+        if freshness.stale_reason.is_none() && self.token.yields_to_sound_member() {
+            freshness.stale_reason = Some(StaleReason::Damaged);
+        }
+        if freshness.stale_reason.is_some() {
+            let stored = self.token.store().and_then(|store| store.read_progress()).unwrap_or_default();
+            *self.progress.lock() = (stored, freshness.synced_at);
         }
         let (availability, until) = match classify(&freshness, self.max_staleness, now) {
             (Availability::Stale, until) if self.find_reason_to_yield().is_some() => {

@@ -161,7 +161,8 @@ impl Server {
 
     /// Returns what this host tells the clients of a slot about its state.
     pub(crate) fn notice(&self, slot: u64) -> HostNotice {
-        let unknown = HostNotice { availability: Availability::Refusing, directory_digest: 0 };
+        let unknown =
+            HostNotice { availability: Availability::Refusing, directory_digest: 0, progress: None };
         self.host_state(slot).map_or(unknown, |state| state.notice(boot_clock()))
     }
 

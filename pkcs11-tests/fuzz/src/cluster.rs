@@ -260,7 +260,7 @@ fn copy_records(from: &Token, to: &Token) {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let notice = HostNotice { availability: Availability::Fresh, directory_digest: 1 };
+    let notice = HostNotice { availability: Availability::Fresh, directory_digest: 1, progress: None };
     let (genuine, request) = (genuine_directory(), pending_join(INVITED).request);
     let directories = [0, 3, 4].map(|number| DirectoryResponse {
         notice,

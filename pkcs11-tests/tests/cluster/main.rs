@@ -49,6 +49,7 @@ mod revocation;
 mod search_misses;
 mod second_factor;
 mod soak;
+mod stale_hosts;
 mod support;
 mod system_calls;
 mod two_person_proof;

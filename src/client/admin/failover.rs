@@ -141,16 +141,19 @@ impl FailoverSession {
 
     /// Reads the response to the oldest unanswered request. Returns `None` if the host does not know the call.
     pub(super) fn receive<T: Field>(&mut self) -> Result<Option<T>> {
-        let (mut write_protected, mut closed_at) = (HostSet::NONE, HostSet::NONE);
+        let (mut write_protected, mut refused_at) = (HostSet::NONE, HostSet::NONE);
         for _ in 0..=MAX_RESENDS {
             let request =
                 self.unanswered.front().filter(|_| !self.is_closed).ok_or(Error::DeviceRemoved)?.clone();
             let result = match self.read() {
-                // The key may be open at another host.
-                Ok(LinkReply::Executed(Err(error))) if error.is(Cause::KeyClosed) => {
-                    closed_at.insert(self.host.index);
+                // Another host may have the key open, or the record intact.
+                Ok(LinkReply::Executed(Err(error)))
+                    if error.is(Cause::KeyClosed)
+                        || error.is_damage() && self.may_repeat_later_requests() =>
+                {
+                    refused_at.insert(self.host.index);
                     self.selector.discover();
-                    if closed_at.len() < MAX_RESENDS && self.move_away(closed_at, Availability::Stale)? {
+                    if refused_at.len() < MAX_RESENDS && self.move_away(refused_at, Availability::Stale)? {
                         self.resend()?;
                         continue;
                     }
@@ -182,6 +185,11 @@ impl FailoverSession {
             return result;
         }
         Err(self.close("it does not execute requests"))
+    }
+
+    /// Returns whether it does not matter that the host has executed the requests after the oldest unanswered one.
+    fn may_repeat_later_requests(&self) -> bool {
+        self.unanswered.iter().skip(1).all(|request| request.effect.is_stateless())
     }
 
     fn record_effect<T>(&mut self, request: CallRequest, result: &Result<Option<T>>) {
@@ -308,23 +316,30 @@ impl FailoverSession {
     }
 
     fn move_to_better_host(&mut self) -> Result<bool> {
-        // Even a stale host is better than one with an older member list.
-        if self.selector.is_behind(self.host.index) && self.availability() == Availability::Stale {
-            return self.move_away(self.selector.hosts_behind(), Availability::Refusing);
+        // A stale host is better than one that knows less, or has an older member list.
+        if self.availability() == Availability::Stale {
+            let (selector, index) = (Arc::clone(&self.selector), self.host.index);
+            let is_better =
+                |host: &OpenHost| !host.is_partitioned && selector.ranks_before(host.index, index);
+            return self.move_to(HostSet::only(index), is_better);
         }
         // A host that sends no notices has no state to compare with.
         let bound = self.host.link.notice.map_or(Availability::Stale, |notice| notice.availability);
         self.move_away(HostSet::only(self.host.index), bound)
     }
 
-    /// Moves to a host outside `excluded` whose state is better than `bound`, and returns whether it did. If that host
-    /// rejects the login, the session is closed: it may know of a lock or a new password.
+    /// Moves to a host outside `excluded` whose state is better than `bound`, and returns whether it did.
     fn move_away(&mut self, excluded: HostSet, bound: Availability) -> Result<bool> {
         let excluded =
             if bound <= Availability::Stale { excluded | self.selector.hosts_behind() } else { excluded };
+        self.move_to(excluded, |host| host.availability() < bound)
+    }
+
+    /// Moves to the best host outside `excluded` if it is suitable, and returns whether it did. If that host rejects the
+    /// login, the session is closed: it may know of a lock or a new password.
+    fn move_to(&mut self, excluded: HostSet, is_suitable: impl Fn(&OpenHost) -> bool) -> Result<bool> {
         let open = || OpenHost::best(&self.selector, None, excluded, self.check_allocation).ok();
-        let Some(mut host) = self.can_move().then(open).flatten().filter(|host| host.availability() < bound)
-        else {
+        let Some(mut host) = self.can_move().then(open).flatten().filter(is_suitable) else {
             return Ok(false);
         };
         host.link.time_limit = self.host.link.time_limit;

@@ -95,7 +95,7 @@ pub(super) struct OpenHost {
     /// The maximum request length, in bytes.
     pub(super) max_request_length: usize,
     /// Whether the host is of an older release, which sends no notices, and said that it is partitioned.
-    is_partitioned: bool,
+    pub(super) is_partitioned: bool,
 }
 
 /// The state that a client accepts while it opens a session. It decides afterwards, when it has the host's notice.
@@ -179,7 +179,10 @@ impl OpenHost {
             }
         }
         inferior.retain(|host| selector.may_use(host.index, &host.link.stream));
-        inferior.into_iter().min_by_key(OpenHost::availability).ok_or_else(|| {
+        let ranking = selector.ranking();
+        let rank =
+            |host: &OpenHost| (host.availability(), ranking.iter().position(|index| *index == host.index));
+        inferior.into_iter().min_by_key(rank).ok_or_else(|| {
             let failure = failures.into_iter().min_by_key(|(index, error)| (error.rank(), *index));
             failure.map_or(ConnectError::ConnectionRejected, |(_, error)| error)
         })

@@ -3,6 +3,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 use strongroom_protocol::notice::Availability;
+use strongroom_protocol::sync_progress::SyncProgress;
 
 /// A failed host is skipped for a backoff period. The period is the time that a call wasted on the host times this
 /// factor, clamped between `MIN_BACKOFF` and `MAX_BACKOFF`.
@@ -59,6 +60,8 @@ pub(super) struct HostState {
     timeouts: Option<u32>,
     /// The latest round-trip times, the newest first.
     samples: [Option<Duration>; 4],
+    /// What the host's last notice said about its progress, and when, if it has been stale ever since.
+    progress: Option<(Option<SyncProgress>, Instant)>,
 }
 
 pub(super) fn generate_random_u64() -> u64 {
@@ -75,6 +78,7 @@ impl HostState {
             legacy_probes: 0,
             timeouts: None,
             samples: [None; 4],
+            progress: None,
         }
     }
 
@@ -125,7 +129,31 @@ impl HostState {
         self.samples[0] = Some(time);
     }
 
+    /// How much the host knows, if it is stale and has said so.
+    pub(super) fn progress(&self, now: Instant) -> Option<SyncProgress> {
+        let (progress, reported_at) = self.progress?;
+        Some(progress?.after(now.saturating_duration_since(reported_at)))
+    }
+
+    /// How long ago the host last had the occasion to report its progress.
+    pub(super) fn progress_age(&self, now: Instant) -> Option<Duration> {
+        self.progress.map(|(_, reported_at)| now.saturating_duration_since(reported_at))
+    }
+
+    /// Call this after recording a response on an authenticated connection. A probe says nothing about the progress.
+    pub(super) fn record_progress(&mut self, progress: Option<SyncProgress>, now: Instant) {
+        self.progress = (self.reported == Standing::Stale).then_some((progress, now));
+    }
+
+    /// Counts a request for the host's progress as answered, so that a host that does not answer is not asked by every call.
+    pub(super) fn record_progress_request(&mut self, now: Instant) {
+        self.record_progress(self.progress(now), now);
+    }
+
     pub(super) fn record_response(&mut self, reported: Standing, now: Instant) {
+        if reported != Standing::Stale || self.failed_at.is_some() {
+            self.progress = None;
+        }
         let is_unchanged = self.failed_at.is_none() && self.reported == reported;
         self.next_probe = (now + MIN_BACKOFF).max(if is_unchanged { self.next_probe } else { now });
         (self.reported, self.failed_at, self.timeouts) = (reported, None, None);

@@ -191,6 +191,11 @@ impl HostSelector {
             })
     }
 
+    /// Whether `host` is better than `other`, whatever their distances.
+    pub(crate) fn ranks_before(&self, host: HostIndex, other: HostIndex) -> bool {
+        self.update(|table, now| table.rank(host, now) < table.rank(other, now))
+    }
+
     /// The hosts for which [`HostSelector::is_behind`] holds.
     pub(crate) fn hosts_behind(&self) -> HostSet {
         self.hosts().filter(|host| self.is_behind(host))
@@ -340,6 +345,7 @@ impl HostSelector {
             })?;
             let Some(candidate) = candidate else { return Some(chosen) };
             self.probe_candidate(candidate);
+            self.survey_progress_if_due();
             probed.insert(candidate);
         }
     }
@@ -349,6 +355,7 @@ impl HostSelector {
         if !self.is_socket() {
             self.survey_if_due();
             self.sweep_if_due(false);
+            self.survey_progress_if_due();
         }
     }
 

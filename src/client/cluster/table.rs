@@ -94,6 +94,21 @@ pub(crate) struct HostTable {
     measurement_interval: Duration,
 }
 
+/// A host's position before its distance counts. The least is the best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::cluster) struct HostRank {
+    standing: Standing,
+    is_behind: bool,
+    /// The number of stale hosts that know more.
+    hosts_ahead: usize,
+}
+
+impl From<Standing> for HostRank {
+    fn from(standing: Standing) -> HostRank {
+        HostRank { standing, is_behind: false, hosts_ahead: 0 }
+    }
+}
+
 /// The progress of the survey that precedes a process's first PIN.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FirstSurvey {
@@ -189,6 +204,7 @@ impl HostTable {
     /// Records a response on an authenticated connection. A host of an older release sends no notice.
     pub(super) fn record_response(&mut self, host: HostIndex, notice: Option<HostNotice>, now: Instant) {
         self.hosts[host].state.record_response(notice.map(|notice| notice.availability).into(), now);
+        self.hosts[host].state.record_progress(notice.and_then(|notice| notice.progress), now);
         // A host without a directory is in no cluster, as after a revert to the time before it.
         if self.trusted.number > 0 && notice.is_some_and(|notice| !notice.has_directory()) {
             self.hosts[host].state.set_behind(true, now);
@@ -281,10 +297,38 @@ impl HostTable {
         }
     }
 
-    /// Orders hosts by standing. Among stale hosts, those with an older member list come last.
-    pub(in crate::cluster) fn rank(&self, host: HostIndex, now: Instant) -> (Standing, bool) {
-        let standing = self.standing(host, now);
-        (standing, standing == Standing::Stale && self.hosts[host].state.is_behind())
+    /// Orders hosts by standing. Among stale hosts, those with an older member list come last, and before them those that
+    /// know less than others do.
+    pub(in crate::cluster) fn rank(&self, host: HostIndex, now: Instant) -> HostRank {
+        match self.standing(host, now) {
+            Standing::Stale => {
+                let state = &self.hosts[host].state;
+                let others = self.stale_hosts(now).iter().map(|other| &self.hosts[other].state);
+                let progress = others
+                    .filter(|other| other.is_behind() == state.is_behind())
+                    .filter_map(|other| other.progress(now));
+                let hosts_ahead = state
+                    .progress(now)
+                    .map_or(0, |own| progress.filter(|other| other.is_ahead_of(&own)).count());
+                HostRank { standing: Standing::Stale, is_behind: state.is_behind(), hosts_ahead }
+            }
+            standing => HostRank::from(standing),
+        }
+    }
+
+    fn stale_hosts(&self, now: Instant) -> HostSet {
+        self.occupied.filter(|host| self.standing(host, now) == Standing::Stale)
+    }
+
+    /// If the client must choose among stale hosts: those that have not reported their progress within `max_age`.
+    pub(super) fn hosts_of_unknown_progress(&self, max_age: Duration, now: Instant) -> HostSet {
+        if self.occupied.iter().any(|host| self.standing(host, now) <= Standing::Legacy) {
+            return HostSet::NONE;
+        }
+        let stale = self.stale_hosts(now);
+        stale.filter(|host| {
+            stale.len() > 1 && self.hosts[host].state.progress_age(now).is_none_or(|age| age > max_age)
+        })
     }
 
     /// Whether the address has failed and cannot lead to a missing member, because all of them respond elsewhere. The
@@ -310,12 +354,12 @@ impl HostTable {
     fn with_best_standing(&self, among: HostSet, assumed_fresh: HostSet, now: Instant) -> HostSet {
         let standing = |host: &HostIndex| match assumed_fresh.contains(*host) {
             false => self.rank(*host, now),
-            true => (Standing::Fresh, false),
+            true => HostRank::from(Standing::Fresh),
         };
         let hosts = (among & self.occupied).iter();
         let best = hosts.clone().map(|host| standing(&host)).min();
         let equals = HostSet::of(hosts.filter(|host| Some(standing(host)) == best)).iter();
-        if best == Some((Standing::Failed, false)) {
+        if best == Some(HostRank::from(Standing::Failed)) {
             return HostSet::of(equals.min_by_key(|host| self.hosts[*host].state.failed_at));
         }
         HostSet::of(equals)

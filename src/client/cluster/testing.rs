@@ -99,7 +99,11 @@ pub(super) struct Behavior {
 
 impl Behavior {
     pub(super) fn notice(&self) -> Option<HostNotice> {
-        Some(HostNotice { availability: self.availability?, directory_digest: self.directory.digest() })
+        Some(HostNotice {
+            availability: self.availability?,
+            directory_digest: self.directory.digest(),
+            progress: None,
+        })
     }
 }
 

@@ -66,7 +66,8 @@ fn signatures_from_several_directories_add_up() {
 #[test]
 fn response_round_trips_and_truncation_is_rejected() {
     let whole = directory(&ALL_REPLACED);
-    let notice = HostNotice { availability: Availability::Stale, directory_digest: whole.digest() };
+    let notice =
+        HostNotice { availability: Availability::Stale, directory_digest: whole.digest(), progress: None };
     let response = DirectoryResponse { notice, list_number: Some(9), directory: whole.after(7) };
     assert_eq!(response.directory, directory(&ALL_REPLACED[5..]));
     assert_ne!(response.directory.digest(), whole.digest());

@@ -202,12 +202,14 @@ impl Slot {
         let result = result?;
         call.application = result.application;
         let code = exchange.replay.error_code_if_replay_failed(call).unwrap_or(exchange.code);
-        if code == CKR_KEY_FUNCTION_NOT_PERMITTED
-            && exchange.refusal.as_ref().is_some_and(|refusal| refusal.is(Cause::KeyClosed))
-            && let Some(other_host) =
-                self.redirect_from_closed_key(call, route.host, exchange.replay.operations)?
+        let is_host_specific = |refusal: &Error| {
+            code == CKR_KEY_FUNCTION_NOT_PERMITTED && refusal.is(Cause::KeyClosed)
+                || code != CKR_OK && refusal.is_damage()
+        };
+        if exchange.refusal.as_ref().is_some_and(is_host_specific)
+            && let Some(other_host) = self.redirect(call, route.host, exchange.replay.operations)?
         {
-            return Err(CallError::ClosedKey { other_host });
+            return Err(CallError::Redirected { other_host });
         }
         if let Some(refusal) = exchange.refusal.take() {
             // The call may end with the code of an earlier host, at which it is pending.

@@ -54,8 +54,8 @@ pub(crate) enum CallError {
     ApplicationEnded,
     /// The host has this availability, and has executed none of the requests.
     Declined(Availability),
-    /// The call's key is not open at this host, but may be at another.
-    ClosedKey { other_host: HostIndex },
+    /// The call's key is not open at this host, or a record is damaged there. Another host may execute the call.
+    Redirected { other_host: HostIndex },
     /// The service is unreachable. Nothing was sent.
     Unreachable(Error),
     /// The connection failed after the request was sent, so the service may have executed it.

@@ -89,7 +89,7 @@ impl Attempts {
                 self.incomplete_at.insert(situation.host);
                 return self.repeat_elsewhere(Duration::ZERO);
             }
-            Err(CallError::ClosedKey { other_host }) => return Decision::RepeatAt(other_host),
+            Err(CallError::Redirected { other_host }) => return Decision::RepeatAt(other_host),
             Err(CallError::Refused(error)) => return Decision::Return(Err(error)),
             Err(CallError::ApplicationEnded) => Error::DeviceRemoved,
             Err(CallError::Unreachable(error)) => error,

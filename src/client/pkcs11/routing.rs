@@ -5,7 +5,7 @@
 //! * Calls that create objects, search, or use a session object all go to one host, the program's home host. Any host
 //!   can restore session objects, but that costs a round trip.
 //! * A change that one host could not complete goes to the others.
-//! * A call with a key that is closed at one host goes to the others, because it may be open there.
+//! * A call with a key that is closed at one host, or that meets damage there, goes to the others.
 
 use crate::cluster::{HostIndex, Standing};
 use crate::pkcs11::connection::Tolerance;
@@ -19,8 +19,8 @@ use strongroom_protocol::function::{Class, Function, OperationSet};
 /// How long an operation that no other host can continue stays at a stale host while a better one exists. When etcd
 /// fails or returns, hosts notice at slightly different times, and that must not end long operations.
 const STALE_OPERATION_GRACE: Duration = Duration::from_secs(10);
-/// How often calls with a closed key look for it at a host that has failed.
-const CLOSED_KEY_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// How often redirected calls try a host that has failed.
+const REDIRECT_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The host that a call is sent to, and what that host needs first.
 #[derive(Clone, Copy)]
@@ -140,19 +140,19 @@ impl Slot {
         (home, Tolerance::NewWork)
     }
 
-    /// Handles a call that `host` refused because its key is not open there. If another host can be tried, prepares
+    /// Handles a call that `host` refused because its key is not open there, or a record is damaged. If another host can be tried, prepares
     /// the session's operations for the move, and returns that host. `replayed` are the operations that were sent along.
     #[cold]
-    pub(crate) fn redirect_from_closed_key(
+    pub(crate) fn redirect(
         &self,
         call: &mut Call<'_>,
         host: HostIndex,
         replayed: OperationSet,
     ) -> Result<Option<HostIndex>> {
-        call.closed_at.insert(host);
+        call.refused_at.insert(host);
         let selector = &self.hosts.selector;
         let other = selector
-            .find_other_host(call.closed_at, CLOSED_KEY_PROBE_INTERVAL, |other| !selector.must_leave(other));
+            .find_other_host(call.refused_at, REDIRECT_PROBE_INTERVAL, |other| !selector.must_leave(other));
         let mut state = locked(&self.state);
         let is_pinned = call.function == Function::C_SetOperationState
             || state.objects_are_pinned

@@ -113,8 +113,8 @@ pub struct Call<'a> {
     pub refusal: Option<Error>,
     /// The index of the host that the next attempt must go to. If `None`, the normal routing rules choose the host.
     pub(crate) host: Option<HostIndex>,
-    /// The hosts that have refused the call because its key is not open there.
-    pub(crate) closed_at: HostSet,
+    /// The hosts that have refused the call because its key is not open there, or a record is damaged.
+    pub(crate) refused_at: HostSet,
     /// The machines that may have executed the call without responding.
     pub(crate) interrupted: Vec<MachineId>,
     /// The number of the application (this client's state on one host) in which the call ran.
@@ -140,7 +140,7 @@ impl<'a> Call<'a> {
             argument_error: None,
             refusal: None,
             host: None,
-            closed_at: HostSet::NONE,
+            refused_at: HostSet::NONE,
             interrupted: Vec::new(),
             application: 0,
             follow_up: None,
@@ -346,7 +346,7 @@ impl Slot {
         loop {
             let route = self.route(call)?;
             let outcome = self.attempt_call(call, route, deliver);
-            let required_host = call.host.take().filter(|_| call.closed_at.is_empty());
+            let required_host = call.host.take().filter(|_| call.refused_at.is_empty());
             let declined = match outcome {
                 Ok(CKR_OK) => {
                     self.leave_unused_hosts(route.host);

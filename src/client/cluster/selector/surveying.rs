@@ -30,6 +30,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The pause after a survey is its duration times this factor, within `SURVEY_PAUSE_RANGE`.
 const SURVEY_PAUSE_FACTOR: u32 = 10;
 const SURVEY_PAUSE_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(3));
+/// How long a stale host's report of its progress counts. The host may have been in sync in between, without a probe
+/// having seen it.
+const PROGRESS_LIFETIME: Duration = Duration::from_secs(30);
 /// The maximum number of rounds of one survey. Each further round needs a member list that the client has accepted.
 const MAX_ROUNDS: usize = 8;
 
@@ -57,7 +60,7 @@ pub struct SurveyedHost {
 enum SurveyPurpose {
     /// A connection follows. The survey waits for a majority, and for these hosts.
     Connect { required: HostSet },
-    /// These hosts have announced a new directory.
+    /// These hosts have announced a new directory, or are stale and have not said how much they know.
     ReadDirectories(HostSet),
     /// The member list has not been confirmed for a while. The survey waits briefly for a majority.
     Confirm,
@@ -103,6 +106,25 @@ impl HostSelector {
                     self.survey(purpose);
                 }
             }
+        }
+    }
+
+    /// If all responding hosts are stale, asks those whose progress is unknown.
+    pub(super) fn survey_progress_if_due(&self) {
+        let unknown = |max_age| self.update(|table, now| table.hosts_of_unknown_progress(max_age, now));
+        if unknown(PROGRESS_LIFETIME).is_empty() {
+            return;
+        }
+        // Other threads wait, unless an earlier report lets them choose.
+        let is_needed = !unknown(Duration::MAX).is_empty();
+        let surveying =
+            if is_needed { Some(locked(&self.surveying)) } else { self.surveying.try_lock().ok() };
+        let hosts = unknown(PROGRESS_LIFETIME);
+        if surveying.is_some() && !hosts.is_empty() {
+            self.survey(SurveyPurpose::ReadDirectories(hosts));
+            self.update(|table, now| {
+                hosts.iter().for_each(|host| table.hosts[host].state.record_progress_request(now))
+            });
         }
     }
 
@@ -419,6 +441,9 @@ fn record_answers(table: &mut HostTable, survey: &Survey<'_>, now: Instant) {
             let (number, entry) = (table.trusted.number, &mut table.hosts[host]);
             entry.state.set_behind(answer.is_behind(number), now);
             entry.state.record_response(answer.standing(number), now);
+            entry
+                .state
+                .record_progress(answer.response.as_ref().and_then(|response| response.notice.progress), now);
             // One name may lead to several hosts, of which only the one in use is behind.
             let mut in_use = survey.answers.iter().filter(|other| Some(other.address) == entry.peer);
             if !answer.is_behind(number) && in_use.any(|other| other.is_behind(number)) {

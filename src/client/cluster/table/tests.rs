@@ -297,7 +297,7 @@ fn each_new_digest_makes_one_directory_request_due() {
     // Only a client without a member list expects no directory.
     process.table.trusted.number = 0;
     let mut notice = |directory_digest| {
-        let notice = HostNotice { availability: Availability::Fresh, directory_digest };
+        let notice = HostNotice { availability: Availability::Fresh, directory_digest, progress: None };
         process.table.record_response(1, Some(notice), process.now);
         let due = process.table.due_directories(process.now);
         process.table.record_digest(directory_digest);
@@ -310,7 +310,7 @@ fn each_new_digest_makes_one_directory_request_due() {
 #[test]
 fn host_that_lacks_the_directory_is_behind() {
     let mut process = Process::first();
-    let notice = HostNotice { availability: Availability::Fresh, directory_digest: 0 };
+    let notice = HostNotice { availability: Availability::Fresh, directory_digest: 0, progress: None };
     process.table.record_response(1, Some(notice), process.now);
     assert!(process.table.hosts[1].state.is_behind());
     assert_eq!(process.table.due_directories(process.now), HostSet(0b10));

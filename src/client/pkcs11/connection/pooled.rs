@@ -179,7 +179,7 @@ mod tests {
             match *one {
                 Response => messages.bytes(&[0; 12]),
                 Notice(availability) | Decline(availability) => {
-                    let notice = HostNotice { availability, directory_digest: 0 };
+                    let notice = HostNotice { availability, directory_digest: 0, progress: None };
                     HostMessage { notice, declines: matches!(one, Decline(_)) }.write(&mut messages);
                 }
             }

@@ -68,7 +68,7 @@ fn without_hope_each_host_is_tried_once() {
     let hopeless = |hosts| Situation { is_worth_waiting: false, ..among(hosts) };
     assert_eq!(play(C_Sign, hopeless(2), [DOWN, DOWN]), [AT_ONCE, GiveUp(Error::TokenNotPresent)]);
     assert_eq!(play(C_DestroyObject, hopeless(1), [Ok(CKR_PENDING), DOWN])[1], Return(Ok(CKR_PENDING)));
-    assert_eq!(play(C_Sign, hopeless(1), [Err(CallError::ClosedKey { other_host: 2 })]), [RepeatAt(2)]);
+    assert_eq!(play(C_Sign, hopeless(1), [Err(CallError::Redirected { other_host: 2 })]), [RepeatAt(2)]);
 }
 
 #[test]
