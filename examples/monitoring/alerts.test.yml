@@ -79,6 +79,32 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="StrongroomTokenUnavailable", job="strongroom", instance="a", slot="1"}'}
 
+  - name: one host has damage and has repaired a record, and the clock of another is wrong
+    interval: 1m
+    input_series:
+      - series: 'up{job="strongroom", instance="a"}'
+        values: 1x90
+      - series: 'strongroom_token_damaged{job="strongroom", instance="a", slot="0", part="records"}'
+        values: 0 1 0 1x5
+      - series: 'strongroom_service_stale{job="strongroom", instance="a", slot="0", reason="damaged"}'
+        values: _ _ _ 1x5
+      - series: 'strongroom_cluster_repaired_records_total{job="strongroom", instance="a"}'
+        values: 0x3 1x5
+      - series: 'strongroom_cluster_peer_clock_offset_seconds{job="strongroom", instance="a", peer="b"}'
+        values: 2x8
+      - series: 'strongroom_cluster_peer_clock_offset_seconds{job="strongroom", instance="a", peer="c"}'
+        values: -600x8
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {value: 1, labels: '{alertname="StrongroomTokenDamaged", job="strongroom", instance="a", slot="0", part="records"}'}
+          - {value: 1, labels: '{alertname="StrongroomRecordRepaired", job="strongroom", instance="a"}'}
+          - {value: 1, labels: '{alertname="StrongroomClocksDiffer", job="strongroom", instance="a", peer="c"}'}
+
   - name: a host is stale for changing reasons, and then refuses clients
     interval: 1m
     input_series:

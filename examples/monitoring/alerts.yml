@@ -49,9 +49,27 @@ groups:
           summary: "{{ $labels.instance }} cannot open the token in slot {{ $labels.slot }}, or waits for one."
           action: Read in the host's log what it waits for, or run `strongroom doctor`, and put back the token's files or its seal key.
 
+      - alert: StrongroomTokenDamaged
+        expr: strongroom_token_damaged == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The token in slot {{ $labels.slot }} of {{ $labels.instance }} is damaged: {{ $labels.part }}."
+          action: Run `strongroom verify` on the host, and follow its advice.
+
+      # A repair at the start precedes the first scrape, so the counter may never be seen at 0.
+      - alert: StrongroomRecordRepaired
+        expr: >-
+          strongroom_cluster_repaired_records_total > 0
+          unless strongroom_cluster_repaired_records_total == strongroom_cluster_repaired_records_total offset 1d
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.instance }} has replaced a damaged record by the cluster's copy."
+          action: Check the host's disk and memory, and who can write to the token's file.
+
       # Without the label `reason`, whose changes would restart the wait.
       - alert: StrongroomHostStale
-        expr: count by (job, instance) (strongroom_service_stale == 1 or strongroom_cluster_fresh == 0)
+        expr: count by (job, instance) (strongroom_service_stale{reason!="damaged"} == 1 or strongroom_cluster_fresh == 0)
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -125,6 +143,14 @@ groups:
         annotations:
           summary: "No other member of {{ $labels.job }} sees {{ $labels.peer }} in sync."
           action: Look up its state in `strongroom cluster status`, and remove it from the cluster if it is gone for good.
+
+      - alert: StrongroomClocksDiffer
+        expr: abs(strongroom_cluster_peer_clock_offset_seconds) > 30
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.peer }} differs from that of {{ $labels.instance }}, so keys and logins may end at the wrong time."
+          action: Run `strongroom cluster status --check` on a host, and synchronise the clock that it names, for example by NTP.
 
       - alert: StrongroomValuesRejected
         expr: increase(strongroom_cluster_refused_values_total[1h]) > 0

@@ -1,6 +1,7 @@
 //! The requests of `strongroom cluster`, and the parts of them that the commands of a host share.
 
 pub mod etcd_report;
+mod faults;
 mod invite;
 pub mod managed_etcd;
 mod member_list;

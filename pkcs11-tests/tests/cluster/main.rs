@@ -9,6 +9,7 @@ mod availability;
 mod backup;
 mod client_commands;
 mod covered_acts;
+mod damage;
 mod declining;
 mod earlier_releases;
 mod etcd_maintenance;

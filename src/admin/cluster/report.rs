@@ -1,5 +1,6 @@
 //! Builds the report of `cluster status`: a row for each member, as a table and as JSON, and a list of problems.
 
+use super::faults::{describe_damage, find_wrong_clocks};
 use crate::Output;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -12,6 +13,7 @@ use strongroom_replication::HostStatus;
 use strongroom_replication::status::{ClusterOverview, MemberOverview};
 use strongroom_replication::versions::FEATURE_LEVEL;
 use strongroom_store::sync_lock::{MemberSyncState, ReplicationStatus};
+use strongroom_token::replica::clock::clock_offset;
 use strongroom_token::replica::freshness::{StaleReason, SyncVerdict};
 
 /// How many seconds a cluster member must stay behind before `cluster status --check` raises an alert.
@@ -105,6 +107,10 @@ struct MemberJson {
     /// The member's feature level: a number that increases when a release enforces new access restrictions. It is 0 for
     /// a release that predates feature levels, and `None` if the member has published no status.
     feature_level: Option<u32>,
+    /// The parts of the member's token file that are known to be damaged.
+    damaged: Vec<String>,
+    /// By how many seconds the member's clock is ahead of this host's, if that is known.
+    clock_offset_seconds: Option<i64>,
 }
 
 /// A member's status in the table.
@@ -148,7 +154,12 @@ pub(crate) fn build_cluster_report(
     let rows: Vec<MemberJson> =
         overview.members.iter().map(|row| build_member_json(overview, row, now)).collect();
     let mut problems = find_persistent_problems(overview, now);
-    problems.extend(etcd_problems);
+    let faults: Vec<_> = rows
+        .iter()
+        .filter_map(|row| describe_damage(&row.name, &row.damaged))
+        .chain(find_wrong_clocks(overview))
+        .collect();
+    problems.extend(faults.iter().cloned().chain(etcd_problems));
     let level = match problems.iter().map(|(level, _)| *level).max() {
         None => "ok",
         Some(AlertLevel::Warning) => "warning",
@@ -171,7 +182,11 @@ pub(crate) fn build_cluster_report(
     });
     let suspects = [stale_file_warning(overview), minority_digest_warning(overview)].into_iter().flatten();
     let outdated = outdated_warning(&rows).map(|warning| format!("{warning}. {OUTDATED_MEMBER_ADVICE}"));
-    let footer = suspects.chain(etcd_warnings(overview)).chain(outdated).collect();
+    let footer = suspects
+        .chain(faults.into_iter().map(|(_, what)| what))
+        .chain(etcd_warnings(overview))
+        .chain(outdated)
+        .collect();
     ClusterReport { header: format_header(overview, kept_by), rows, data, problems, footer }
 }
 
@@ -275,6 +290,8 @@ fn build_member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64)
         same_policy: has_same_policy(overview, row),
         policy: published.policy,
         audit_entries: published.audit_entries,
+        damaged: published.damaged,
+        clock_offset_seconds: row.seen.as_ref().and_then(clock_offset),
         id: row.member.id.to_string(),
         version: build.map(|status| status.version.clone()).filter(|version| !version.is_empty()),
         feature_level: build.map(|status| status.feature_level),

@@ -73,8 +73,7 @@ fn check_etcd_certificates(check: String, token: &Token) -> Option<Finding> {
 }
 
 fn check_clock(check: String, token: &Token) -> Option<Finding> {
-    let time = token.cluster_time();
-    let difference = time.own.abs_diff(time.earliest).max(time.own.abs_diff(time.latest));
+    let difference = token.cluster_time().own_error();
     let found = format!("this host's clock differs from those of other members by {difference} s");
     (difference > 0)
         .then(|| Finding::warning(check, found, "Synchronise the clocks of all hosts, for example by NTP."))

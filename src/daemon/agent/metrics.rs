@@ -13,6 +13,7 @@ use strongroom_server::metrics_endpoint as metrics;
 use strongroom_server::readiness::Readiness;
 use strongroom_store::sync_lock::{self, MemberSyncState};
 use strongroom_token::Token;
+use strongroom_token::replica::clock::clock_offset;
 
 /// The most recent metrics from the replication loop, shared with the metrics endpoint.
 #[derive(Clone, Default)]
@@ -150,6 +151,7 @@ impl AgentMetricsSource {
     fn register_peers(&self, cluster: &mut Registry) -> strongroom_base::error::Result<()> {
         let labelled = || Family::<[(&'static str, String); 1], Gauge>::default();
         let (in_sync, differs, last_seen, compared) = (labelled(), labelled(), labelled(), labelled());
+        let (damaged, clock) = (labelled(), labelled());
         let condition = sync_lock::read_status(self.token.path()).unwrap_or_default();
         for member in self.token.members()? {
             let id = member.id.to_string();
@@ -159,6 +161,10 @@ impl AgentMetricsSource {
             differs.get_or_create(&labels).set((seen.standing == MemberSyncState::Differs).into());
             last_seen.get_or_create(&labels).set(seen.heard as i64);
             compared.get_or_create(&labels).set(seen.compared as i64);
+            damaged.get_or_create(&labels).set(seen.is_damaged.into());
+            if let Some(offset) = clock_offset(seen) {
+                clock.get_or_create(&labels).set(offset);
+            }
         }
         cluster.register("peer_in_step", "Whether another host is in sync", in_sync);
         cluster.register(
@@ -166,6 +172,9 @@ impl AgentMetricsSource {
             "Whether another host holds different records for the same etcd revision",
             differs,
         );
+        cluster.register("peer_damaged", "Whether another host reports damage that can fail a call", damaged);
+        let help = "How far another host's clock is ahead of this host's";
+        cluster.register_with_unit("peer_clock_offset", help, Unit::Seconds, clock);
         let help = "Time of the last update from another host; 0: never";
         cluster.register_with_unit("peer_heard_timestamp", help, Unit::Seconds, last_seen);
         let help = "Time at which another host's records were last compared with this host's; 0: never";
@@ -184,6 +193,7 @@ fn register_counters(cluster: &mut Registry, replication: &ReplicationMetrics) {
     );
     counter("sent_records", "Records sent to etcd by this host", replication.sent);
     counter("taken_records", "Records from other hosts applied to this host's file", replication.received);
+    counter("repaired_records", "Damaged records that were replaced by etcd's copies", replication.repaired);
     counter("disconnections", "Number of times the connection to etcd was lost", replication.disconnections);
     counter("full_readings", "Number of full resynchronisations", replication.full_resyncs);
 }

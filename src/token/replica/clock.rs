@@ -10,7 +10,7 @@ use strongroom_base::time::unix_now;
 use strongroom_store::sync_lock::{self, MemberSyncStatus};
 
 /// Clocks that differ by no more than this many seconds count as equal. A status takes a few seconds to be read.
-const CLOCK_TOLERANCE_SECONDS: u64 = 30;
+pub const CLOCK_TOLERANCE_SECONDS: u64 = 30;
 
 /// The current time, in Unix seconds, by the clocks of all members. `earliest` and `latest` are their two medians, which
 /// differ only if an even number of members is divided equally.
@@ -43,6 +43,11 @@ impl ClusterTime {
         ClusterTime { own, earliest, latest, is_provisional, is_connected }
     }
 
+    /// Returns by how many seconds this host's clock differs from those of at least half of the members, or 0.
+    pub fn own_error(self) -> u64 {
+        self.own.abs_diff(self.earliest).max(self.own.abs_diff(self.latest))
+    }
+
     /// Returns this host's time, corrected if most clocks disagree with it.
     pub(crate) fn agreed(self) -> u64 {
         self.own.clamp(self.earliest, self.latest)
@@ -53,6 +58,11 @@ impl ClusterTime {
 /// clocks, it stays right when this host's clock is set.
 pub fn boot_time_by_clock(time: u64) -> u64 {
     time.saturating_sub(seconds_since_boot())
+}
+
+/// Returns by how many seconds another member's clock is ahead of this host's. `None` until it has been seen twice.
+pub fn clock_offset(member: &MemberSyncStatus) -> Option<i64> {
+    Some(member.boot_time?.saturating_add(seconds_since_boot()).wrapping_sub(unix_now()).cast_signed())
 }
 
 impl Token {
