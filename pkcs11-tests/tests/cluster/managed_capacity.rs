@@ -94,6 +94,33 @@ fn measure_a_new_epoch() {
     }
 }
 
+#[test]
+#[ignore = "needs 20 GiB each of memory and disk: ci/bench quota"]
+fn measure_a_full_etcd() {
+    let hosts = NAMES.map(ManagedHost::new);
+    form_cluster(&hosts);
+    let program = load_module_copy(&module_path(), &hosts[0].config);
+    let session = program.user();
+    let template = [number(CKA_CLASS, CKO_DATA), yes(CKA_TOKEN), bytes(CKA_VALUE, &vec![7; 1_400_000])];
+    let mut count = 0;
+    loop {
+        match program.create(session, &template) {
+            Ok(_) => count += 1,
+            Err(CKR_DEVICE_MEMORY) => break,
+            Err(code) => {
+                println!("object {count} failed with {code:#x}");
+                std::thread::sleep(Duration::from_secs(1));
+            }
+        }
+        assert!(count < 2000, "the quota does not hold");
+    }
+    wait_until_converged(&hosts.each_ref());
+    for host in &hosts {
+        println!("{count} objects of 1.4 MB, on {}:", host.name);
+        print_sizes(host);
+    }
+}
+
 /// Makes a token with the AES keys `key-0`, `key-1` and so on.
 fn make_token(key_count: u64) -> DiskImage {
     const THREAD_COUNT: u64 = 8;
@@ -200,10 +227,12 @@ fn print_sizes(host: &ManagedHost) {
     for (name, process) in [("service", host.daemon()), ("etcd", host.etcd_process())] {
         let status = std::fs::read_to_string(format!("/proc/{}/status", process.expect("a process").pid));
         let status = status.expect("the process's status");
-        println!(
-            "  {name}: {}",
-            status.lines().find(|line| line.starts_with("VmHWM")).expect("its peak memory")
-        );
+        for field in ["VmHWM", "RssAnon"] {
+            println!(
+                "  {name}: {}",
+                status.lines().find(|line| line.starts_with(field)).expect("its memory")
+            );
+        }
     }
     let files = ["token.db", "token.etcd/work/data/member/snap", "token.etcd/work/data/member/wal"];
     print!("{}", Command::new("du").arg("-sm").args(files).current_dir(host.directory()).expect_success());
