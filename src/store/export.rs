@@ -357,6 +357,7 @@ impl WriteTransaction<'_> {
         let Record { header, body } = &row.record;
         self.remove(header.kind, header.id)?;
         self.mark_modified(header.kind, header.id)?;
+        self.erase_keys_and_terms(header.id)?;
         self.insert_record_row(header, body)?;
         self.insert_keys_and_terms(row)
     }

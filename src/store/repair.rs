@@ -80,6 +80,7 @@ impl WriteTransaction<'_> {
         self.mark_damaged(lost.kind, lost.id, element);
         let delete = "DELETE FROM records WHERE id = ? AND kind <> ?";
         self.connection.execute(delete, params![lost.id.0, lost.kind as u8]).map_err(sql_error)?;
+        self.erase_keys_and_terms(lost.id)?;
         self.apply_remote(copy)?;
         match load_row_by_id(self.connection, lost.id)? {
             Some((stored, _)) if stored == *copy => Ok(()),

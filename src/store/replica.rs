@@ -191,7 +191,6 @@ impl WriteTransaction<'_> {
                 self.erase_record_rows(old.kind, id)?;
             }
             None if self.can_bulk_insert(new) => return self.bulk_insert(&[new]),
-            // Wrapped keys and terms without a record are not authentic.
             None => self.erase_keys_and_terms(id)?,
         }
         self.mark_modified(kind, id)?;

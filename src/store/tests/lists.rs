@@ -7,6 +7,10 @@ const VICTIM: Id = Id([1; 16]);
 /// It shares the victim's bucket.
 const NEIGHBOUR: Id = Id([1, 1, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2]);
 const DAMAGE_VICTIM: &str = "UPDATE records SET body = x'00' WHERE substr(id, 3, 1) = x'01'";
+/// Adds a term and a wrapped key under the id of the victim.
+const PLANT: &str = "PRAGMA foreign_keys = OFF; \
+                         INSERT INTO terms VALUES (randomblob(16), x'01010101010101010101010101010101'); \
+                         INSERT INTO keys VALUES (x'01010101010101010101010101010101', randomblob(16), x'00')";
 
 fn put(store: &Store, id: Id, version: u64) -> Result<()> {
     let header = RecordHeader { id, ..build_object_header(0, version, Id::NONE) };
@@ -143,9 +147,6 @@ fn assert_repaired(statements: &str) {
 /// Threat model, "Tampering with the token file": nothing else
 #[test]
 fn a_repair_keeps_nothing_of_the_damaged_record() {
-    const PLANT: &str = "PRAGMA foreign_keys = OFF; \
-                         INSERT INTO terms VALUES (randomblob(16), x'01010101010101010101010101010101'); \
-                         INSERT INTO keys VALUES (x'01010101010101010101010101010101', randomblob(16), x'00')";
     for change in [
         "DELETE FROM records",
         "UPDATE records SET body = x'00'",
@@ -157,4 +158,36 @@ fn a_repair_keeps_nothing_of_the_damaged_record() {
         }
     }
     assert_repaired("UPDATE records SET kind = 2, bucket = 7 WHERE substr(id, 3, 1) = x'01'");
+}
+
+/// Threat model, "Tampering with the token file": nothing else
+#[test]
+fn rows_under_the_id_of_an_absent_record_are_not_adopted() {
+    let (_directory, config) = create_and_tamper("");
+    let store = Store::open(&config).unwrap();
+    let copy = store.full_record(VICTIM).unwrap().unwrap();
+    let writes: [&dyn Fn() -> Result<()>; 2] =
+        [&|| store.write(|change| change.import_record(&copy)), &|| put(&store, VICTIM, 1)];
+    for write in writes {
+        store.write(|change| change.remove(RecordKind::Object, VICTIM)).unwrap();
+        open_raw_connection(&config).execute_batch(PLANT).unwrap();
+        write().unwrap();
+        let written = store.full_record(VICTIM).unwrap().unwrap();
+        assert_eq!((written.keys.len(), written.terms.len()), (0, 0));
+    }
+}
+
+#[test]
+fn a_tombstone_replaces_a_record_that_has_lost_its_row() {
+    let (_directory, config) = create_and_tamper("");
+    let mut tombstone = Store::open(&config).unwrap().full_record(VICTIM).unwrap().unwrap();
+    let old = tombstone.record.header;
+    tombstone.record.header =
+        RecordHeader { kind: RecordKind::Gone, version: 3, flags: old.tombstone_flags(), ..old };
+    let damage = format!("{PLANT}; DELETE FROM records WHERE substr(id, 3, 1) = x'01'");
+    open_raw_connection(&config).execute_batch(&damage).unwrap();
+    let (store, copies) = (Store::open(&config).unwrap(), [tombstone]);
+    let repair = store.write(|change| change.repair_bucket(bucket_number_of(VICTIM), &copies, |_| false));
+    assert_eq!(repair.unwrap().repaired, [VICTIM]);
+    assert_eq!(read_versions(&config), [Ok(None), Ok(Some(1))]);
 }
