@@ -246,7 +246,7 @@ impl Store {
     /// is authentic.
     pub fn read_damaged_objects(&self) -> Result<Vec<RecordRow>> {
         let mut rows = Vec::new();
-        for bucket in self.known_damage().buckets.into_iter().filter(|bucket| *bucket < BUCKET_COUNT) {
+        for bucket in self.keys.damage.read_recent().into_iter().filter(|bucket| *bucket < BUCKET_COUNT) {
             rows.append(&mut self.read(|connection| {
                 let sum = self.verified_digest(connection)?.sum_of(bucket);
                 let damaged = examine(connection, &self.keys, bucket, sum)?.damaged.into_iter();

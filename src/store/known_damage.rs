@@ -6,11 +6,15 @@
 
 use super::new_file::read_side_file;
 use super::sync_lock::{notify_changes, write_atomically};
+use super::sync_time::boot_clock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use strongroom_base::error::{Cause, Error};
+
+const POLL_INTERVAL_MS: u64 = 25;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -74,21 +78,39 @@ fn damage_path(token: &Path) -> PathBuf {
 
 /// Where the reads of an open token file note damage. It has no path for a backup, or a file that is being created.
 #[derive(Default)]
-pub(crate) struct DamageRecorder(OnceLock<PathBuf>);
+pub(crate) struct DamageRecorder {
+    token: OnceLock<PathBuf>,
+    /// Until this millisecond of the boot clock, [`DamageRecorder::read_recent`] assumes that no record is damaged.
+    sound_until: AtomicU64,
+}
 
 impl DamageRecorder {
     pub(crate) fn attach(&self, token: &Path) {
-        let _ = self.0.set(token.to_owned());
+        let _ = self.token.set(token.to_owned());
     }
 
     pub(crate) fn read(&self) -> KnownDamage {
-        self.0.get().map(|token| KnownDamage::read(token)).unwrap_or_default()
+        self.token.get().map(|token| KnownDamage::read(token)).unwrap_or_default()
     }
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut KnownDamage)) {
-        if let Some(token) = self.0.get() {
+        if let Some(token) = self.token.get() {
             KnownDamage::update(token, change);
+            self.sound_until.store(0, Relaxed);
         }
+    }
+
+    /// Returns the damaged buckets for a frequent caller. It may miss what another process has only just noted.
+    pub(crate) fn read_recent(&self) -> BTreeSet<u16> {
+        let now = boot_clock().as_millis() as u64;
+        if now < self.sound_until.load(Relaxed) {
+            return BTreeSet::new();
+        }
+        let buckets = self.read().buckets;
+        if buckets.is_empty() {
+            self.sound_until.store(now + POLL_INTERVAL_MS, Relaxed);
+        }
+        buckets
     }
 
     pub(crate) fn note_bucket(&self, bucket: u16) {

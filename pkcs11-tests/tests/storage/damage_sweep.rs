@@ -269,6 +269,22 @@ fn commands_beside_a_damaged_key_say_what_they_have_done_and_lead_to_verify() {
 }
 
 #[test]
+fn a_damaged_search_term_leads_to_no_other_users_key() {
+    let original = Site::new();
+    original.run("user create eve");
+    original.run("key create victim --share-with user --user eve");
+    count_pages(&original.machine.path("token.db"));
+    for number in 0..5 {
+        let site = original.copy();
+        let terms =
+            format!("SELECT term FROM terms WHERE object = unhex('{}', '-') ORDER BY term", site.victim);
+        site.execute_sql(&format!("UPDATE terms SET term = randomblob(16) WHERE term = ({terms} LIMIT 1 OFFSET {number}) AND object = unhex('{}', '-')", site.victim));
+        site.fail("verify");
+        assert!(!site.signs("victim"), "term {number}");
+    }
+}
+
+#[test]
 fn a_rebuilt_sum_is_audited() {
     let site = Site::new();
     site.execute_sql("UPDATE digest SET sum = zeroblob(32) WHERE bucket = (SELECT min(bucket) FROM digest)");

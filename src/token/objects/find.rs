@@ -230,9 +230,7 @@ impl Token {
             }
             self.refresh_cache(&store)?;
         }
-        if found.is_empty() {
-            self.check_not_lost_from_index(access, Search { store: &store, login: access.login, template })?;
-        }
+        self.check_not_lost_from_index(access, Search { store: &store, login: access.login, template })?;
         Ok(found)
     }
 

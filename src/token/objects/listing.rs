@@ -64,14 +64,11 @@ impl Search<'_> {
 }
 
 impl Token {
-    /// Call this when a search has found nothing. The index misses an object whose search term is damaged, so this fails if
-    /// the search names an object that is known to be damaged.
-    #[cold]
+    /// The index misses an object whose search term is damaged. So this fails if the search names an object that is known to
+    /// be damaged.
     pub(super) fn check_not_lost_from_index(&self, access: Access<'_>, search: Search<'_>) -> Result<()> {
-        if search.specific_terms().is_none() {
-            return Ok(());
-        }
-        for row in search.store.read_damaged_objects()? {
+        let damaged = search.store.read_damaged_objects()?;
+        for row in damaged.into_iter().filter(|_| search.specific_terms().is_some()) {
             if let Ok(Some(opened)) = self.decrypt_row(search.store, search.login, &row, false)
                 && matches_readable_attributes(access, &opened.key, Some(&opened), search.template)
             {
@@ -118,12 +115,10 @@ impl Token {
                 break;
             }
         }
-        if page.rows.is_empty() {
-            self.check_not_lost_from_index(
-                access,
-                Search { store: &store, login: access.login, template: &plain },
-            )?;
-        }
+        self.check_not_lost_from_index(
+            access,
+            Search { store: &store, login: access.login, template: &plain },
+        )?;
         Ok(page)
     }
 
