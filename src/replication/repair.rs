@@ -24,14 +24,27 @@ pub(crate) struct Repairs {
     attempts: BTreeMap<u16, Instant>,
     /// The buckets without a list, for whose missing records all of etcd has been read.
     searched: BTreeSet<u16>,
-    /// The etcd key and revision of each value that could not be applied.
-    skipped: BTreeMap<Id, (Vec<u8>, i64)>,
+    skipped: BTreeMap<Id, SkippedValue>,
+}
+
+/// A value that could not be applied.
+struct SkippedValue {
+    key: Vec<u8>,
+    revision: i64,
+    /// Whether the bucket's list shows that the damage is in the value's own record.
+    is_confined: bool,
 }
 
 impl Repairs {
     /// Returns the revision up to which this host has really applied all changes, if it has read up to `revision`.
     pub(crate) fn limit_revision(&self, revision: i64) -> i64 {
-        self.skipped.values().map(|(_, skipped)| skipped - 1).fold(revision, i64::min)
+        self.skipped.values().map(|skipped| skipped.revision - 1).fold(revision, i64::min)
+    }
+
+    /// Returns why this host is in doubt, as a clause. Confined damage causes no doubt: it stops its record, and nothing else.
+    pub(crate) fn describe_doubt(&self) -> Option<String> {
+        let (id, _) = self.skipped.iter().find(|(_, skipped)| !skipped.is_confined)?;
+        Some(format!("damage of unknown extent keeps it from applying a change to record {id}"))
     }
 
     pub(crate) fn record_applied(&mut self, id: Id) {
@@ -59,7 +72,7 @@ impl Replica<'_> {
         let is_due = |id: &&Id| !self.repairs.attempts.contains_key(&bucket_number_of(**id));
         let due: Vec<Id> = self.repairs.skipped.keys().filter(is_due).copied().collect();
         for id in due.into_iter().take_while(|_| start.elapsed() < MAX_ROUND_TIME) {
-            let key = self.repairs.skipped[&id].0.clone();
+            let key = self.repairs.skipped[&id].key.clone();
             match client.get(&key).await? {
                 Some(kv) => self
                     .apply_again(id, EtcdChange { key, value: Some(kv.value), revision: kv.mod_revision })?,
@@ -140,7 +153,9 @@ impl Replica<'_> {
             self.member.write(|change| change.invalidate_cached_record(header.id))?;
             self.report
                 .warn(format!("damage keeps this host from applying a change to record {}", header.id));
-            self.repairs.skipped.insert(header.id, (self.member.etcd_keys.key_for_record(row), revision));
+            let (key, is_confined) =
+                (self.member.etcd_keys.key_for_record(row), local.is_some_and(|local| local.is_listed));
+            self.repairs.skipped.insert(header.id, SkippedValue { key, revision, is_confined });
         }
         Ok(())
     }

@@ -82,6 +82,7 @@ impl<'a> Replica<'a> {
         self.describe_epoch_conflict()
             .or_else(|| self.report.metrics.has_revision_gap.then(|| gap.into()))
             .or_else(|| self.describe_missed_changes())
+            .or_else(|| self.repairs.describe_doubt())
     }
 
     /// Fails if this host was removed from the cluster, or lacks the secret of the current epoch (cluster key

@@ -31,7 +31,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::{Socket, Stream};
 use strongroom_crypto::cancellation;
@@ -378,10 +378,12 @@ impl Server {
             // The connection's copy dates from its handshake, and counts only if a record remains and cannot be read.
             let is_deleted =
                 || token.client_ids().inspect_err(Error::log).is_ok_and(|ids| !ids.contains(&client.id));
-            let current = cache
-                .client(token, client.id)
-                .inspect_err(Error::log)
-                .unwrap_or_else(|_| (!is_deleted()).then_some(client));
+            let current = match cache.client(token, client.id).inspect_err(Error::log) {
+                Ok(current) => current,
+                // The damage may keep this host from applying a revocation.
+                Err(error) if error.is(Cause::DamagedRecord) => None,
+                Err(_) => (!is_deleted()).then_some(client),
+            };
             let current = current.filter(|current| !is_removed && !current.has_expired());
             if current.is_some_and(|current| current.is_renewal_due()) {
                 self.renewals[&token.config().id].request(client.id, &caller.process);

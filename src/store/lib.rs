@@ -358,7 +358,12 @@ impl Store {
 
     /// Returns the records changed after position `since`. With `u64::MAX`, returns only the current position.
     pub fn changes_since(&self, since: u64) -> Result<ChangeSet> {
-        self.read(|connection| change_log::change_set(connection, &self.keys, since))
+        let changes = self.read(|connection| change_log::change_set(connection, &self.keys, since))?;
+        // A change that damage has blocked is logged, but leaves its bucket's sum, for which the remembered list still counts.
+        for digest in [&self.keys.reader_digest, &self.keys.writer_digest] {
+            locked(digest).forget_lists(&changes);
+        }
+        Ok(changes)
     }
 
     /// Verifies the whole file against the state digest. Never modifies the file.

@@ -8,7 +8,7 @@ use super::bucket_proof::{BucketProof, report_altered_bucket};
 use super::connection::sql_error;
 use super::digest::{self, BUCKET_COUNT, DigestSum, bucket_number_of, root_contribution};
 use super::encryption::StoreKeys;
-use super::{BucketCheck, HEADER_COLUMNS, Id, Record, RowId, read_header_from_row};
+use super::{BucketCheck, ChangeSet, HEADER_COLUMNS, Id, Record, RowId, read_header_from_row};
 use rusqlite::Connection;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -159,6 +159,17 @@ impl VerifiedDigest {
         let list = Arc::new(list);
         self.remember(bucket, Arc::clone(&list));
         Ok(BucketProof::List(list))
+    }
+
+    pub(crate) fn forget_lists(&mut self, changes: &ChangeSet) {
+        if changes.reset {
+            self.lists.clear();
+            self.entry_count = 0;
+        }
+        for (_, id) in &changes.records {
+            self.entry_count -=
+                self.lists.remove(&bucket_number_of(*id)).map_or(0, |list| list.entries().len());
+        }
     }
 
     pub(crate) fn remember(&mut self, bucket: u16, list: Arc<BucketList>) {

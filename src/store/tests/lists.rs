@@ -191,3 +191,15 @@ fn a_tombstone_replaces_a_record_that_has_lost_its_row() {
     assert_eq!(repair.unwrap().repaired, [VICTIM]);
     assert_eq!(read_versions(&config), [Ok(None), Ok(Some(1))]);
 }
+
+#[test]
+fn a_blocked_change_ends_a_running_programs_trust_in_its_bucket() {
+    let (_directory, config) = create_and_tamper("DELETE FROM lists");
+    let running = Store::open(&config).unwrap();
+    let position = running.changes_since(0).unwrap().upto;
+    assert!(running.load_current(NEIGHBOUR).is_ok());
+    open_raw_connection(&config).execute_batch(DAMAGE_VICTIM).unwrap();
+    Store::open(&config).unwrap().write(|change| change.invalidate_cached_record(NEIGHBOUR)).unwrap();
+    running.changes_since(position).unwrap();
+    assert_eq!(running.load_current(NEIGHBOUR), Err(Error::DeviceError));
+}

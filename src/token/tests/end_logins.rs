@@ -168,3 +168,16 @@ fn officer_lock_survives_conflicting_password_change() {
     store.write(|change| merge_discarded_version(change, &locked)).unwrap();
     assert!(!is_locked(), "the officer knew of that lock");
 }
+
+#[test]
+fn a_blocked_change_to_a_damaged_user_ends_only_that_users_logins() {
+    let fixture = fixture_with_objects(ResetPolicy::Keeps, &["other", "third"]);
+    let token = fixture.open_token();
+    let (hers, user) = (log_in_alice(&token), login(&token, Role::User, "user"));
+    let file = rusqlite::Connection::open(&fixture.config.path).unwrap();
+    assert_eq!(file.execute("UPDATE records SET body = x'00' WHERE id = ?", [hers.user.0]), Ok(1));
+    token.store().unwrap().write(|change| change.invalidate_cached_record(hers.user)).unwrap();
+    refresh_token_cache(&token);
+    assert!(hers.has_ended());
+    assert_eq!(usable_key_count(&token, &user), 1);
+}
