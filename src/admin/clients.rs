@@ -130,7 +130,7 @@ struct ClientRow {
 impl Execute<ListClients> for Host<'_> {
     fn execute(&mut self, _: ListClients) -> CommandResult {
         let token = self.token;
-        let clients = token.clients()?;
+        let clients = token.intact_clients()?;
         let any_renews = clients.iter().any(|client| client.renews);
         let row = |client: Client| {
             let state = match (client.invited_until, client.has_expired()) {

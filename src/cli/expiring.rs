@@ -236,7 +236,7 @@ pub(crate) fn list_expiring_clients(
     token: &strongroom_token::Token,
     now: SystemTime,
 ) -> Result<Vec<ExpiringItem>, strongroom_base::error::Error> {
-    let items = token.clients()?.into_iter().filter_map(|client| {
+    let items = token.intact_clients()?.into_iter().filter_map(|client| {
         let (kind, end) = match client.invited_until {
             Some(end) => (ExpiringKind::Invitation, end),
             None => (ExpiringKind::Client, client.enrolment().end_of_access(unix_seconds(now))?),

@@ -145,7 +145,8 @@ impl MonitoredToken {
     }
 
     fn measure_clients(&self, gauges: &Gauges, now: SystemTime) -> Result<()> {
-        let enrolled = self.token.clients()?.into_iter().filter(|client| client.invited_until.is_none());
+        let enrolled =
+            self.token.intact_clients()?.into_iter().filter(|client| client.invited_until.is_none());
         let ends = enrolled.filter_map(|client| client.enrolment().end_of_access(unix_seconds(now)));
         self.set_expiry(gauges, "client", ends.min());
         Ok(())

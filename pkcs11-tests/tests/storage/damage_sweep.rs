@@ -5,7 +5,7 @@ use pkcs11_tests::approvers::Approvers;
 use pkcs11_tests::cheap_config;
 use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output, words};
 use pkcs11_tests::damage::*;
-use pkcs11_tests::network::{Host, enroll};
+use pkcs11_tests::network::{Host, enroll, load_client_module};
 use pkcs11_tests::officer::Machine;
 use pkcs11_tests::wait::wait_until;
 use std::process::Command;
@@ -282,6 +282,24 @@ fn a_damaged_search_term_leads_to_no_other_users_key() {
         site.fail("verify");
         assert!(!site.signs("victim"), "term {number}");
     }
+}
+
+#[test]
+fn a_damaged_client_loses_its_connection_and_blocks_no_other_revocation() {
+    let site = Site::new();
+    let host = Host::start(&site.machine.config);
+    let program = load_client_module(&enroll(&[&host], "api", &[]));
+    let session = program.user();
+    assert!(program.find(session, &[]).is_ok());
+    // A member logs a change that damage keeps it from applying.
+    let newest = format!("rowid = (SELECT max(rowid) FROM records WHERE {})", CLIENT.condition);
+    site.execute_sql(&format!(
+        "UPDATE records SET body = x'00' WHERE {newest}; \
+         INSERT INTO changes (kind, id) SELECT kind, id FROM records WHERE {newest}"
+    ));
+    site.run("client revoke web");
+    assert_contains(&site.fail("client revoke api"), "was altered");
+    wait_until("the host has closed the connection", || !host.has_login());
 }
 
 #[test]

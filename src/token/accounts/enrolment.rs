@@ -25,7 +25,7 @@ use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::token::Enrolment;
 use strongroom_protocol::enrolment::EnrolmentCode;
-use strongroom_store::{ReadRecords, RecordKind, Store, WriteTransaction, skip_if_tampered};
+use strongroom_store::{ReadRecords, RecordKind, Store, WriteTransaction};
 
 /// How long an invitation (a remote client's one-time enrolment code) is valid.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
@@ -210,7 +210,12 @@ impl Token {
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
         self.write(&*self.store()?, WriteDurability::Revocation(access.session), |change| {
             check_login_valid(change, officer)?;
-            let clients = find_clients_by_name(change, name)?;
+            // Another client's damaged record must not block a revocation.
+            let mut clients = Client::all_intact(change)?;
+            clients.retain(|client| client.name == name);
+            if clients.is_empty() {
+                clients = find_clients_by_name(change, name)?;
+            }
             for client in &clients {
                 if client.invited_until.is_none() {
                     mark_as_revoked(change, &client.credential_digest)?;
@@ -225,11 +230,14 @@ impl Token {
         })
     }
 
-    /// All clients, enrolled or invited. A damaged one is logged and skipped.
+    /// All clients, enrolled or invited.
     pub fn clients(&self) -> Result<Vec<Client>> {
-        let store = self.store()?;
-        let load = |id| skip_if_tampered(Client::load(&*store, id)).transpose();
-        Client::ids(&*store)?.into_iter().filter_map(load).collect()
+        Client::all(&*self.store()?)
+    }
+
+    /// Like [`Token::clients`], for a listing. A damaged client is logged and skipped.
+    pub fn intact_clients(&self) -> Result<Vec<Client>> {
+        Client::all_intact(&*self.store()?)
     }
 
     /// The client with this id, unless it was revoked.

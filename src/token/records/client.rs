@@ -16,7 +16,7 @@ use strongroom_model::object::{Object, Value};
 use strongroom_protocol::admin::requests::{decode, encode};
 use strongroom_store::{
     BodyKey, FORMAT_MARKER_ID, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow,
-    WriteTransaction,
+    WriteTransaction, skip_if_tampered,
 };
 
 /// The owners of all records that this module keeps. Marks and directory entries have the second too.
@@ -120,7 +120,19 @@ impl Client {
 
     /// Lists the clients, also those beside a damaged record, so that they can be revoked. Admit none by this list.
     pub(crate) fn all(records: &impl ReadRecords) -> Result<Vec<Client>> {
-        let load = |id| records.load(RecordKind::Object, id).transpose();
+        Client::load_each(records, |loaded| loaded)
+    }
+
+    /// Like [`Client::all`], but logs and skips a damaged client.
+    pub(crate) fn all_intact(records: &impl ReadRecords) -> Result<Vec<Client>> {
+        Client::load_each(records, skip_if_tampered)
+    }
+
+    fn load_each(
+        records: &impl ReadRecords,
+        filter: fn(Result<Option<Record>>) -> Result<Option<Record>>,
+    ) -> Result<Vec<Client>> {
+        let load = |id| filter(records.load(RecordKind::Object, id)).transpose();
         Client::ids(records)?
             .into_iter()
             .filter_map(load)
