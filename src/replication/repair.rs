@@ -140,7 +140,7 @@ impl Replica<'_> {
         self.apply_changes(vec![value])
     }
 
-    /// Goes on without a value that damage keeps this host from applying. Until it is applied, the host confirms no later
+    /// Skips a value that damage keeps this host from applying. Until it is applied, the host confirms no later
     /// change. Every read of the record fails, also in a process that had cached it, so a withdrawal in the value holds.
     pub(crate) fn skip_value(&mut self, row: &RecordRow, revision: i64) -> Result<()> {
         let header = row.record.header;

@@ -38,7 +38,7 @@ pub(crate) struct ServingState {
     cached: AtomicU64,
     /// What the last check found. The lock also makes concurrent callers share one check.
     last_check: Mutex<Option<Freshness>>,
-    /// What the token file said about its replication at the last check that found the host stale, and when the host was
+    /// The replication progress in the token file at the last check that found the host stale, and when the host was
     /// last in sync.
     progress: Mutex<(StoredProgress, Option<Duration>)>,
     directory_digest: AtomicU64,

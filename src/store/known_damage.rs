@@ -37,7 +37,7 @@ impl KnownDamage {
         text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
     }
 
-    /// Changes what is known. A process that cannot write the file goes on without it.
+    /// Changes what is known. A process that cannot write the file continues without it.
     pub fn update(token: &Path, change: impl FnOnce(&mut KnownDamage)) {
         let before = KnownDamage::read(token);
         let mut after = before.clone();

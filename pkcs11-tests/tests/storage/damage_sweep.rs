@@ -129,7 +129,7 @@ fn a_flipped_bit_costs_one_record_and_the_advice_saves_the_rest() {
         }
         site.assert_nothing_is_lifted(cell);
         if cell.condition == APPROVERS.condition {
-            // It cannot be told whether a backup needs approval.
+            // It is unknown whether a backup needs approval.
             assert_contains(&site.fail("verify"), "emergency quorum-off");
         }
         assert_eq!(site.follow_advice(), cell.condition == CLIENT.condition, "{cell:?}");

@@ -60,7 +60,7 @@ pub(super) struct HostState {
     timeouts: Option<u32>,
     /// The latest round-trip times, the newest first.
     samples: [Option<Duration>; 4],
-    /// What the host's last notice said about its progress, and when, if it has been stale ever since.
+    /// What the host's last notice reported about its progress, and when, if it has been stale ever since.
     progress: Option<(Option<SyncProgress>, Instant)>,
 }
 
@@ -129,7 +129,7 @@ impl HostState {
         self.samples[0] = Some(time);
     }
 
-    /// How much the host knows, if it is stale and has said so.
+    /// How much the host knows, if it is stale and has reported it.
     pub(super) fn progress(&self, now: Instant) -> Option<SyncProgress> {
         let (progress, reported_at) = self.progress?;
         Some(progress?.after(now.saturating_duration_since(reported_at)))

@@ -38,7 +38,7 @@ pub(super) struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// A listing goes on without a damaged object. A search that names it fails, even beside intact matches: the caller would
+    /// A listing skips a damaged object. A search that names it fails, even beside intact matches: the caller would
     /// otherwise create a second key, or take another user's.
     fn skip_unless_named<T>(self, id: Id, read: Result<Option<T>>) -> Result<Option<T>> {
         match read {

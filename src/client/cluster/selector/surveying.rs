@@ -60,7 +60,7 @@ pub struct SurveyedHost {
 enum SurveyPurpose {
     /// A connection follows. The survey waits for a majority, and for these hosts.
     Connect { required: HostSet },
-    /// These hosts have announced a new directory, or are stale and have not said how much they know.
+    /// These hosts have announced a new directory, or are stale and have not reported how much they know.
     ReadDirectories(HostSet),
     /// The member list has not been confirmed for a while. The survey waits briefly for a majority.
     Confirm,
