@@ -37,6 +37,15 @@ pub(crate) fn adapt_token_info(info: &mut CK_TOKEN_INFO, slot: &DropInSlot) {
     }
 }
 
+/// Fails in the drop-in, for a function that SoftHSM2 lacks. Programs rely on that answer: one that waited for a slot event
+/// would never end.
+pub(crate) fn refuse_as_softhsm2_does(action: &str) -> Result<()> {
+    if is_drop_in() {
+        return Err(Error::FunctionNotSupported.because(format_args!("like SoftHSM2, the drop-in does not {action}")));
+    }
+    Ok(())
+}
+
 /// Returns the result of a function that has failed.
 pub(crate) fn adapt_error(function: &str, error: Error) -> Result<()> {
     Err(match (function, error.code()) {

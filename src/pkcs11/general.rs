@@ -85,6 +85,9 @@ c_functions! {
     }
 
     fn C_WaitForSlotEvent(flags: CK_FLAGS, pSlot: *mut CK_SLOT_ID, pReserved: CK_VOID_PTR) |library| {
+        if flags & CKF_DONT_BLOCK == 0 {
+            drop_in::refuse_as_softhsm2_does("wait for a slot event")?;
+        }
         if !pReserved.is_null() || pSlot.is_null() {
             return Err(Error::ArgumentsBad);
         }

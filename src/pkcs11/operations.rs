@@ -174,6 +174,7 @@ macro_rules! duals {
                 pResult: *mut CK_BYTE,
                 pulResultLen: *mut CK_ULONG,
             ) |library| {
+                super::drop_in::refuse_as_softhsm2_does("combine two operations in one call")?;
                 run_operation_step(library, hSession, &[Purpose::$cipher, Purpose::$beside], || {
                     with_output((pPart, ulPartLen), pResult, pulResultLen, |part, output| {
                         library.dual_update(hSession, Purpose::$cipher, Purpose::$beside, part, output)

@@ -3,8 +3,9 @@ import os
 import random
 import re
 from collections import Counter
+from ctypes import byref
 
-from harness import CK, DROP_IN, P256, PIN, REAL, SO_PIN, Case, outcome
+from harness import CK, DROP_IN, P256, PIN, REAL, SO_PIN, ULONG, Case, outcome
 
 SEED = int(os.environ.get("SEED", "1"))
 LABELS = ["a", "b", "'two words'", "x" * 32]
@@ -135,6 +136,16 @@ class Differential(Case):
             for pin, flags in [(b"user:1234", 0x1042D), (PIN, 0x42D)]:
                 outcome(product.open, product.slots()[0], "CKU_USER", pin)
                 self.assertEqual(product.token_info(product.slots()[0])["flags"], flags)
+
+    def test_functions_that_softhsm2_lacks(self):
+        results = []
+        for product in (self.product(REAL), self.product(DROP_IN)):
+            product.make_token()
+            product.log_in()
+            results.append([outcome(product.call, "WaitForSlotEvent", flags, byref(ULONG()), None) for flags in (1, 0)])
+            for name in ("DigestEncrypt", "DecryptDigest", "SignEncrypt", "DecryptVerify"):
+                results[-1].append(outcome(product.output_of, name + "Update", b"x", 1))
+        self.assertEqual(results, [["NO_EVENT"] + ["FUNCTION_NOT_SUPPORTED"] * 5] * 2)
 
     def test_keys_from_short_templates(self):
         point, results = None, []
