@@ -26,6 +26,9 @@ pub(crate) fn adapt_slot_info(info: &mut CK_SLOT_INFO, slot: CK_SLOT_ID) {
 }
 
 pub(crate) fn adapt_token_info(info: &mut CK_TOKEN_INFO, slot: &DropInSlot) {
+    if let Some(terminator) = info.label.iter().position(|byte| *byte == 0) {
+        info.label[terminator..].fill(0);
+    }
     info.manufacturerID = pad_with_spaces(MANUFACTURER);
     info.model = pad_with_spaces("SoftHSM v2");
     info.serialNumber = pad_with_spaces(slot.serial.as_deref().unwrap_or_default());

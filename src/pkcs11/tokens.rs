@@ -114,8 +114,13 @@ c_functions! {
         let label = String::from_utf8(read_text_field(pLabel, LABEL_LENGTH)?)
             .map_err(|_| Error::ArgumentsBad.because("a token's label must be UTF-8"))?;
         trace::annotate_input(pLabel, || format!("{label:?}"));
-        let init_token = if is_drop_in() { drop_in_slots::init_token } else { Library::init_token };
-        init_token(library, slotID, &pin, label.trim_end_matches(' '))
+        if !is_drop_in() {
+            return library.init_token(slotID, &pin, label.trim_end_matches(' '));
+        }
+        // Some bindings pass a C string, and later look for their token by what they read back.
+        let is_terminated = label.len() < LABEL_LENGTH;
+        let label = if is_terminated { label + "\0" } else { label.trim_end_matches(' ').to_owned() };
+        drop_in_slots::init_token(library, slotID, &pin, &label)
     }
 
     fn C_InitPIN(hSession: CK_SESSION_HANDLE, pPin: *mut CK_UTF8CHAR, ulPinLen: CK_ULONG) |library| {

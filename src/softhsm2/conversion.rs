@@ -89,7 +89,7 @@ impl<'a> TokenConversion<'a> {
         let mut config = config.for_one_token(&self.draft.directory.pinned_path());
         config.slots.iter_mut().for_each(|slot| slot.defaults = None);
         Library::initialize_with_config(config)?;
-        let stored = store_objects(&self.old.label, pins, files, progress);
+        let stored = store_objects(&self.old.label_with_terminator(), pins, files, progress);
         Library::finalize()?;
         Ok(stored?)
     }

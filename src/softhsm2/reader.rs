@@ -176,6 +176,12 @@ impl OldToken {
         Ok(OldToken { parent: Rc::clone(parent), directory, label, serial, attributes })
     }
 
+    /// Returns the label as the drop-in stores it: with the zero byte that ends it, if there is one.
+    pub(crate) fn label_with_terminator(&self) -> String {
+        let stored = String::from_utf8_lossy(self.attributes.bytes(LABEL));
+        stored.find('\0').map_or_else(|| self.label.clone(), |end| stored[..=end].to_owned())
+    }
+
     pub(crate) fn path(&self) -> &Path {
         self.directory.path()
     }

@@ -78,7 +78,8 @@ fn skip_broken_duplicates(slots: &mut Vec<SlotConfig>) {
 
 /// The error is the reason why the token cannot be opened.
 fn read_label(slot: SlotConfig) -> std::result::Result<String, String> {
-    Token::new(slot).info().map(|info| info.label).map_err(|error| error.to_line())
+    let info = Token::new(slot).info().map_err(|error| error.to_line())?;
+    Ok(info.label.trim_end_matches([' ', '\0']).to_owned())
 }
 
 pub fn build_unconverted_error(token: &Path) -> Failure {

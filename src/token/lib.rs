@@ -75,7 +75,7 @@ use strongroom_base::lock::{LocksForkGuard, Rank, RwLock, WriteGuard};
 use strongroom_crypto::random;
 use strongroom_model::Id;
 use strongroom_model::approval::Fingerprint;
-use strongroom_model::config::{AllowedSwitches, SlotConfig};
+use strongroom_model::config::{AllowedSwitches, SlotConfig, is_drop_in};
 use strongroom_model::token::{Handle, Role, TokenDetails};
 pub use strongroom_store::SealState;
 pub use strongroom_store::sync_time::boot_id;
@@ -373,7 +373,7 @@ impl Token {
             return Ok(for_caller(cached));
         }
         let mut info = bounds;
-        info.label = store.label()?;
+        info.label = if is_drop_in() { store.label_with_terminator()? } else { store.label()? };
         info.serial = strongroom_base::format::hex(&store.token_id().0[..8]);
         info.flags = CKF_TOKEN_INITIALIZED;
         if let Some(user) =

@@ -147,6 +147,24 @@ class Differential(Case):
                 results[-1].append(outcome(product.output_of, name + "Update", b"x", 1))
         self.assertEqual(results, [["NO_EVENT"] + ["FUNCTION_NOT_SUPPORTED"] * 5] * 2)
 
+    def test_a_label_keeps_its_zero_byte(self):
+        for label in (b"demo\0", b"demo\0more", b"demo".ljust(31) + b"\0", b"demo".ljust(32)):
+            results = []
+            real, ours = self.product(REAL), self.product(DROP_IN)
+            for product in (real, ours):
+                product.start()
+                product.call("InitToken", 0, SO_PIN, len(SO_PIN), label.ljust(32, b"\0"))
+                product.start()
+                listed = re.findall("Label:.*", product.sh("softhsm2-util --show-slots"))
+                results.append((product.token_info(product.slots()[0])["label"], listed))
+                product.stop()
+            self.assertEqual(*results)
+            ours.sh("strongroom --softhsm2-token demo user list; softhsm2-util --delete-token --token demo")
+            converted = self.product(DROP_IN, real.home)
+            converted.sh("strongroom slot convert-softhsm2")
+            converted.start()
+            self.assertEqual(converted.token_info(converted.slots()[0])["label"], results[0][0])
+
     def test_keys_from_short_templates(self):
         point, results = None, []
         for product in (self.product(REAL), self.product(DROP_IN)):

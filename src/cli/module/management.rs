@@ -39,7 +39,9 @@ impl Module {
         let mut token = CK_TOKEN_INFO::default();
         call!(self, C_GetSlotInfo(id, &mut slot))?;
         call!(self, C_GetTokenInfo(id, &mut token))?;
-        let text = |field: &[u8]| String::from_utf8_lossy(field).into_owned();
+        let text = |field: &[u8]| {
+            String::from_utf8_lossy(field.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
+        };
         let version = |version: CK_VERSION| format!("{}.{}", version.major, version.minor);
         let flag = |bits: CK_FLAGS| if bits == 0 { "no" } else { "yes" }.to_owned();
         let slot_fields = [

@@ -54,6 +54,15 @@ pub(crate) trait ReadTokenRecord: ReadRecords {
     }
 
     fn label(&self) -> Result<String> {
+        let label = self.label_with_terminator()?;
+        Ok(match label.strip_suffix('\0') {
+            Some(text) => text.trim_end_matches(' ').to_owned(),
+            None => label,
+        })
+    }
+
+    /// The drop-in stores the zero byte that ends a label, if its program has passed one, and gives it back.
+    fn label_with_terminator(&self) -> Result<String> {
         Ok(String::from_utf8_lossy(&self.token_field(LABEL_FIELD)?).into_owned())
     }
 
