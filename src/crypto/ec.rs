@@ -40,6 +40,21 @@ impl Curve {
         Curve::BrainpoolP512,
     ];
 
+    /// The name in messages and command-line options.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Curve::P224 => "P-224",
+            Curve::P256 => "P-256",
+            Curve::P384 => "P-384",
+            Curve::P521 => "P-521",
+            Curve::Secp256k1 => "secp256k1",
+            Curve::BrainpoolP256 => "brainpoolP256r1",
+            Curve::BrainpoolP320 => "brainpoolP320r1",
+            Curve::BrainpoolP384 => "brainpoolP384r1",
+            Curve::BrainpoolP512 => "brainpoolP512r1",
+        }
+    }
+
     /// Size of the field in bits: 224, 256, 320, 384, 512, 521.
     pub const fn bits(self) -> u32 {
         match self {

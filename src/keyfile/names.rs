@@ -1,20 +1,6 @@
-//! Display names of curves and parameter sets, as used in messages and command-line options.
+//! Display names of parameter sets, as used in messages and command-line options.
 
-use strongroom_crypto::{Curve, ml_dsa, ml_kem, slh_dsa};
-
-pub fn curve_name(curve: Curve) -> &'static str {
-    match curve {
-        Curve::P224 => "P-224",
-        Curve::P256 => "P-256",
-        Curve::P384 => "P-384",
-        Curve::P521 => "P-521",
-        Curve::Secp256k1 => "secp256k1",
-        Curve::BrainpoolP256 => "brainpoolP256r1",
-        Curve::BrainpoolP320 => "brainpoolP320r1",
-        Curve::BrainpoolP384 => "brainpoolP384r1",
-        Curve::BrainpoolP512 => "brainpoolP512r1",
-    }
-}
+use strongroom_crypto::{ml_dsa, ml_kem, slh_dsa};
 
 pub fn ml_dsa_name(set: ml_dsa::Set) -> &'static str {
     match set {

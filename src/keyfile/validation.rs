@@ -2,7 +2,7 @@
 //! Also computes a public key's identifier and description, and an attribute by which to find it in a token. Weak RSA
 //! keys pass here; the token's `weak_rsa_keys` setting decides on them.
 
-use crate::names::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
+use crate::names::{ml_dsa_name, ml_kem_name, slh_dsa_name};
 use crate::read::PSS_OID;
 use cryptoki_sys::*;
 use strongroom_base::failure::Failure;
@@ -84,7 +84,7 @@ pub fn validate_public_key(info: &[u8]) -> Result<ValidatedPublicKey, Failure> {
             let point = ec::PublicKey::new(curve, &point).map_err(not_on_curve)?.point();
             let search_attribute = bytes(CKA_EC_POINT, &element(OCTET_STRING, &[&point]));
             let parts = vec![bytes(CKA_EC_PARAMS, curve.oid_der()), search_attribute.clone()];
-            (CKK_EC, parts, search_attribute, pkcs8::ec_public_info(curve, &point), curve_name(curve).into())
+            (CKK_EC, parts, search_attribute, pkcs8::ec_public_info(curve, &point), curve.name().into())
         }
         PublicKey::Edwards(curve, point) => {
             edwards::PublicKey::new(curve, &point).map_err(not_on_curve)?;

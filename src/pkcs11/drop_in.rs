@@ -44,7 +44,9 @@ pub(crate) fn adapt_token_info(info: &mut CK_TOKEN_INFO, slot: &DropInSlot) {
 /// would never end.
 pub(crate) fn refuse_as_softhsm2_does(action: &str) -> Result<()> {
     if is_drop_in() {
-        return Err(Error::FunctionNotSupported.because(format_args!("like SoftHSM2, the drop-in does not {action}")));
+        return Err(
+            Error::FunctionNotSupported.because(format_args!("like SoftHSM2, the drop-in does not {action}"))
+        );
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use cryptoki_sys::*;
 use strongroom_crypto::{Curve, Edwards, Montgomery, ml_dsa, ml_kem, slh_dsa};
-use strongroom_keyfile::names::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
+use strongroom_keyfile::names::{ml_dsa_name, ml_kem_name, slh_dsa_name};
 use strongroom_model::mechanism;
 use strongroom_model::object::attribute::{AttributeType, Value};
 
@@ -24,7 +24,7 @@ pub(crate) fn name<'a>(attribute: impl Fn(AttributeType) -> Option<&'a Value>) -
             let first = modulus.iter().position(|byte| *byte != 0)?;
             format!("RSA-{}", (modulus.len() - first) * 8 - modulus[first].leading_zeros() as usize)
         }
-        CKK_EC => curve_name(Curve::from_stored_params(bytes(CKA_EC_PARAMS)?)?).into(),
+        CKK_EC => Curve::from_stored_params(bytes(CKA_EC_PARAMS)?)?.name().into(),
         CKK_EC_EDWARDS => match Edwards::from_params(bytes(CKA_EC_PARAMS)?)? {
             Edwards::Ed25519 => "Ed25519".into(),
             Edwards::Ed448 => "Ed448".into(),

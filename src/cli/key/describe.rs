@@ -15,7 +15,6 @@ use std::path::Path;
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
 use strongroom_crypto::{Curve, Edwards, Hash, Montgomery};
-use strongroom_keyfile::names::curve_name;
 use strongroom_keyfile::pem;
 use strongroom_model::exposure::{self, ASSESSED_ATTRIBUTES};
 use strongroom_model::object::attribute::{
@@ -320,7 +319,7 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
         closed,
         key_type: reader.key_type(),
         size: reader.size(),
-        curve: reader.curve().map(curve_name),
+        curve: reader.curve().map(|curve| curve.name()),
         key_id: reader.format_attribute(CKA_ID),
         uses: KEY_USAGES
             .into_iter()

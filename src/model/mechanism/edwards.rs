@@ -21,7 +21,7 @@ pub(super) const KEY_SIZE_RANGE: (u64, u64) = (255, 448);
 /// The curve of an Edwards key's CKA_EC_PARAMS.
 pub(crate) fn curve(object: &Object) -> Result<Edwards> {
     let params = object.bytes(CKA_EC_PARAMS);
-    Edwards::from_params(params).ok_or_else(|| unknown_curve_error(params))
+    Edwards::from_params(params).ok_or_else(|| unknown_curve_error(params, &["Ed25519", "Ed448"]))
 }
 
 fn scheme(curve: Edwards, params: Params) -> Result<EdScheme> {

@@ -358,16 +358,17 @@ pub(super) fn split_key_pair_attributes(
 }
 
 /// Returns the error for an unsupported CKA_EC_PARAMS: `CurveNotSupported` if it names a curve, otherwise
-/// `DomainParamsInvalid`.
-pub(super) fn unknown_curve_error(params: &[u8]) -> Error {
+/// `DomainParamsInvalid`. `known` has the names of the key type's curves.
+pub(super) fn unknown_curve_error(params: &[u8], known: &[&str]) -> Error {
     let named = [OID, PRINTABLE_STRING].iter().any(|tag| {
         let mut reader = DerReader::new(params);
         reader.take(*tag).is_some() && reader.is_empty()
     });
     if named {
         Error::CurveNotSupported.because(format_args!(
-            "CKA_EC_PARAMS {:.64} names a curve that this key type does not have; none has binary curves, or fewer than 224 bits",
-            strongroom_base::format::hex(params)
+            "CKA_EC_PARAMS {:.64} names a curve that this key type does not have; it has {}",
+            strongroom_base::format::hex(params),
+            known.join(", ")
         ))
     } else {
         Error::DomainParamsInvalid

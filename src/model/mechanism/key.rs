@@ -126,7 +126,7 @@ pub(crate) fn read_rsa_private_components<'a>(
 /// `DomainParamsInvalid` if the parameters are not a curve name or OID.
 pub(super) fn curve(object: &Object) -> Result<Curve> {
     let params = object.bytes(CKA_EC_PARAMS);
-    Curve::from_stored_params(params).ok_or_else(|| unknown_curve_error(params))
+    Curve::from_stored_params(params).ok_or_else(|| unknown_curve_error(params, &Curve::ALL.map(Curve::name)))
 }
 
 /// Returns the key size in the unit of `Mechanism::sizes`: bits for RSA and EC, bytes for most other types. For ML-DSA,

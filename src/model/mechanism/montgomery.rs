@@ -15,7 +15,7 @@ const KEY_TYPES: &[u64] = &[CKK_EC_MONTGOMERY];
 /// Returns the curve (X25519 or X448) that a key's CKA_EC_PARAMS specifies, by RFC 8410 OID or by name.
 pub(crate) fn curve(object: &Object) -> Result<Montgomery> {
     let params = object.bytes(CKA_EC_PARAMS);
-    Montgomery::from_params(params).ok_or_else(|| unknown_curve_error(params))
+    Montgomery::from_params(params).ok_or_else(|| unknown_curve_error(params, &["X25519", "X448"]))
 }
 
 fn build_private_key_attributes(curve: Montgomery, value: Secret) -> Result<KeyMaterial> {
