@@ -191,7 +191,7 @@ impl Run for CertificateCommand {
                 session.destroy([found]).map_err(|error| {
                     error.explain(|code| match code {
                         Code::ActionProhibited => {
-                            Failure::new("Only the user who imported it or an officer may delete it.")
+                            Failure::new("Only the user who imported it or an officer may delete it, and nobody if its CKA_DESTROYABLE is false.")
                         }
                         _ => code.into(),
                     })

@@ -169,7 +169,7 @@ fn prepare_key(
     let prepare = |template| {
         let (builder, length) =
             sources.prepare_derived_key(token.relaxed_rules(), caller_role, params, template, key_count)?;
-        policy::may_create(session.access(login), builder.attributes())?;
+        session.slot.token.may_create(session.access(login), builder.attributes())?;
         Ok((builder, length))
     };
     let (class, key_type) = (Some(CKO_SECRET_KEY), Some(CKK_GENERIC_SECRET));

@@ -21,7 +21,7 @@ fn build_object(session: &OpenSession, access: Access<'_>, template: Template) -
     let validate = |template| {
         attacks::check_new_object(
             token.relaxed_rules(),
-            check_may_create(access, new(template))?.attributes(),
+            check_may_create(token, access, new(template))?.attributes(),
         )
     };
     let builder = new(session.apply_slot_defaults(Origin::Created, None, None, template, validate))?;

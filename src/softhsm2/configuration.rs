@@ -24,8 +24,10 @@ const DEFAULT_TOKEN_DIRECTORY: &str = "/var/lib/softhsm/tokens";
 const DEFAULT_COST: [(&str, &str); 2] =
     [("strongroom.kdf.memory_kib", "19456"), ("strongroom.kdf.passes", "2")];
 
-/// The only option that an ordinary configuration lacks.
 const AUDIT_LOGINS: &str = "strongroom.audit_logins";
+const WRITE_WITHOUT_LOGIN: &str = "strongroom.write_without_login";
+/// The options that an ordinary configuration lacks.
+const OWN_OPTIONS: [&str; 2] = [AUDIT_LOGINS, WRITE_WITHOUT_LOGIN];
 
 pub struct DropInConfig {
     /// `directories.tokendir`, made absolute.
@@ -85,6 +87,7 @@ impl DropInConfig {
         let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
         values.extend(text.split(|byte| *byte == b'\n').filter_map(parse_line));
         let word = |name| values.get(name).and_then(|value| str::from_utf8(value).ok());
+        let flag = |name, default| values.get(name).map_or(Ok(default), |value| parse_flag(name, value));
         let mut library = parse_own_lines(&values)?;
         // The reasons for refusals are warnings, and most files ask only for errors.
         library.log_level = word("log.level")
@@ -100,9 +103,8 @@ impl DropInConfig {
                 .and_then(|mask| u32::from_str_radix(mask, 8).ok())
                 .unwrap_or(0o077)
                 & 0o077,
-            omits_logins: !values
-                .get(AUDIT_LOGINS)
-                .map_or(Ok(true), |value| parse_flag(AUDIT_LOGINS, value))?,
+            omits_logins: !flag(AUDIT_LOGINS, true)?,
+            writes_without_login: flag(WRITE_WITHOUT_LOGIN, false)?,
         });
         let directory =
             values.get("directories.tokendir").copied().unwrap_or(DEFAULT_TOKEN_DIRECTORY.as_bytes());
@@ -150,7 +152,7 @@ fn parse_own_lines(values: &BTreeMap<&str, &[u8]>) -> Result<Config, String> {
     let mut library = String::new();
     let mut slot = String::from("[[slot]]\ndefaults = 'softhsm2'\n");
     for (name, value) in values {
-        let Some(option) = name.strip_prefix("strongroom.").filter(|_| *name != AUDIT_LOGINS) else {
+        let Some(option) = name.strip_prefix("strongroom.").filter(|_| !OWN_OPTIONS.contains(name)) else {
             continue;
         };
         let text = String::from_utf8_lossy(value);
@@ -164,7 +166,7 @@ fn parse_own_lines(values: &BTreeMap<&str, &[u8]>) -> Result<Config, String> {
             slot += &format!("{option} = {number}\n");
         } else {
             return Err(format!(
-                "{name} is unknown; after \"strongroom.\" come allow.SWITCH, audit_logins, kdf.memory_kib, kdf.passes, log and one_host_only"
+                "{name} is unknown; after \"strongroom.\" come allow.SWITCH, audit_logins, kdf.memory_kib, kdf.passes, log, one_host_only and write_without_login"
             ));
         }
     }

@@ -311,10 +311,16 @@ fn check_session_writable(access: Access<'_>, operation: Operation, target: Poli
 }
 
 /// Checks that the caller may create this object. Fails with `UserNotLoggedIn` or `SessionReadOnly`.
-pub fn may_create(access: Access<'_>, object: &Object) -> Result<()> {
+pub(crate) fn may_create(access: Access<'_>, object: &Object) -> Result<()> {
     let target = PolicyTarget::of(object.is_token(), object.is_private());
     check_verdict(principal_for_login(access.login), Make, target)?;
     check_session_writable(access, Make, target)
+}
+
+/// Gives a caller without a login the verdict of a crypto user. `objects/without_login.rs` says for which objects.
+pub(crate) fn may_write_public_object_as_user(access: Access<'_>, operation: Operation) -> Result<()> {
+    check_verdict(Principal::User, operation, TokenPublic)?;
+    check_session_writable(access, operation, TokenPublic)
 }
 
 /// Checks that the caller may perform `operation` on an object. Fails with the error that `POLICY_TABLE` specifies, or

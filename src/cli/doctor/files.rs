@@ -40,6 +40,7 @@ pub(crate) fn check_slots(
         let name = |what: &str| format!("slot {}: {what}", slot.id);
         let token = library.token(slot.id)?;
         findings.extend(check_disabled_rules(name("rules"), &slot));
+        findings.extend(check_writes_without_login(name("login"), &slot));
         findings.extend(report_slot_mode(name("mode"), &slot));
         findings.extend(report_template_defaults(name, &slot));
         if !token.file_exists() {
@@ -88,6 +89,12 @@ pub(crate) fn check_slots(
         }
     }
     Ok(())
+}
+
+fn check_writes_without_login(check: String, slot: &SlotConfig) -> Option<Finding> {
+    let found = "a program without a PIN can replace certificates, public keys and public data objects";
+    let next = "Remove strongroom.write_without_login from softhsm2.conf, unless a program such as certutil needs it.";
+    slot.drop_in.as_ref()?.writes_without_login.then(|| Finding::warning(check, found, next))
 }
 
 /// Warns about key protection rules that the slot's configuration disables.

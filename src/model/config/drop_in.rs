@@ -14,6 +14,8 @@ pub struct DropInSlot {
     pub umask: u32,
     /// `strongroom.audit_logins = false`: successful logins get no audit entry, so that signing writes nothing.
     pub omits_logins: bool,
+    /// `strongroom.write_without_login = true`: certificates, public keys and data objects can be written without a login.
+    pub writes_without_login: bool,
 }
 
 static IS_DROP_IN: AtomicBool = AtomicBool::new(false);

@@ -52,7 +52,7 @@ impl ObjectSource {
 
 impl std::fmt::Display for ObjectSource {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let owner = if self.owner.is_empty() { "a deleted user" } else { &self.owner };
+        let owner = if self.owner.is_empty() { "a deleted user, or without a login" } else { &self.owner };
         match &self.giver {
             Some(giver) => write!(to, "transferred to {owner} by {giver}"),
             None => write!(to, "stored by {owner}"),

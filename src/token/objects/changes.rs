@@ -339,6 +339,9 @@ impl Token {
                     .replace_session_object(handle, Arc::new(key.with_attributes(object)));
                 return Ok(());
             };
+            if access.login.is_none() {
+                return self.write_change_without_login(access, &found, &object, audit_entries, &request);
+            }
             // Decide only on the first attempt whether the change applies to all versions. If a concurrent rotation
             // activates another version, a retry then changes that version too.
             let applies_to_all = match applies_to_all {
@@ -364,7 +367,7 @@ impl Token {
         let (mut object, mut audit_entries) = (key.object().clone(), Vec::new());
         // Owner, sharing and suspension may change even if an object is not CKA_MODIFIABLE.
         if request.sharing_changes.is_empty() && request.suspended.is_none() || !request.changes.is_empty() {
-            policy::check_object_permission(access, Operation::Change, key, found)?;
+            self.may_write(access, Operation::Change, key, found)?;
             let before = self.prepare_to_lift_usages(found, &object, &request.changes)?;
             let after =
                 template::modify(&before, request.changes.clone(), policy::caller_role(access.login))?;

@@ -26,11 +26,12 @@ pub(super) mod trusted;
 pub(crate) mod trusted_keys;
 mod usages;
 mod versions;
+mod without_login;
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::sharing::SharingChange;
-use crate::policy::{self, Operation, attacks};
+use crate::policy::{Operation, attacks};
 use crate::records::login::check_login_valid;
 use crate::records::marks::Mark;
 use crate::records::object::{DecryptedObject, owner_of};
@@ -102,7 +103,6 @@ impl Token {
             }
             self.write(&store, WriteDurability::ForSession(access.session), |change| {
                 let (kind, epoch, author) = (RecordKind::Object, 1, change.token_id());
-                let login = access.login.ok_or(Error::UserNotLoggedIn)?;
                 idempotency::finalize_record_ids(change, &mut new_objects)?;
                 new_objects
                     .iter_mut()
@@ -127,7 +127,8 @@ impl Token {
                 }
                 new_objects.iter().filter(|(_, object, _)| object.is_token()).try_for_each(
                     |(id, object, sharing_changes)| {
-                        if login.role == Role::Officer && object.flag(CKA_TRUSTED) {
+                        let is_officer = access.login.is_some_and(|login| login.role == Role::Officer);
+                        if is_officer && object.flag(CKA_TRUSTED) {
                             trusted::record_trust_in_content(change, object)?;
                         }
                         if object.flag(CKA_TRUSTED) && object.is_private() {
@@ -136,7 +137,12 @@ impl Token {
                         let owner = Id::NONE;
                         let header =
                             RecordHeader { kind, id: *id, version: 1, epoch, author, owner, flags: 0 };
-                        sharing::write_object(change, login, header, object, sharing_changes)
+                        match access.login {
+                            Some(login) => {
+                                sharing::write_object(change, login, header, object, sharing_changes)
+                            }
+                            None => sharing::write_public_object(change, header, object),
+                        }
                     },
                 )
             })?;
@@ -188,7 +194,7 @@ impl Token {
     /// Checks that the caller may create the object, and assigns its CKA_UNIQUE_ID. Also returns the sharing that it
     /// requests.
     fn assign_new_id(&self, access: Access<'_>, object: &mut Object) -> Result<(Id, Vec<SharingChange>)> {
-        policy::may_create(access, object)?;
+        self.may_create(access, object)?;
         self.refuse_trust_without_request(access, None, object)?;
         let sharing_changes = self.take_initial_sharing(access, object)?;
         let id = match (object.is_token(), access.login) {
@@ -203,15 +209,15 @@ impl Token {
     }
 
     /// Removes the owner and sharing attributes from a new object, and returns the sharing that they request. A public
-    /// token object records its creator as its owner.
+    /// token object records its creator as its owner, if somebody is logged in.
     fn take_initial_sharing(&self, access: Access<'_>, object: &mut Object) -> Result<Vec<SharingChange>> {
         object.take(CKA_STRONGROOM_OWNER);
         let shared = object
             .take(CKA_STRONGROOM_SHARED_WITH)
             .filter(|names| !names.has_same_value(&Value::Bytes(vec![])));
-        if object.is_token() && !object.is_private() {
-            let creator = access.login.map_or(Id::NONE, |login| login.user);
-            object.set(CKA_STRONGROOM_OWNER, Value::Bytes(creator.0.to_vec()));
+        let has_owner = object.is_token() && !object.is_private();
+        if let Some(creator) = access.login.filter(|_| has_owner) {
+            object.set(CKA_STRONGROOM_OWNER, Value::Bytes(creator.user.0.to_vec()));
         }
         let Some(names) = shared else { return Ok(Vec::new()) };
         if !(object.is_token() && object.is_private()) {
@@ -278,7 +284,7 @@ impl Token {
                 if !key.object().flag(CKA_DESTROYABLE) {
                     return Err(build_indestructible_error(&key));
                 }
-                policy::check_object_permission(access, Operation::Destroy, &key, found.as_ref())?;
+                self.may_write(access, Operation::Destroy, &key, found.as_ref())?;
                 records.extend(found);
             }
             if records.is_empty() { Ok(()) } else { self.destroy_records(access, &records) }
@@ -291,10 +297,12 @@ impl Token {
     /// Destroys these objects' records. Fails with a conflict if another process changed one first, since
     /// it may now have another owner or be protected.
     pub(crate) fn destroy_records(&self, access: Access<'_>, seen: &[DecryptedObject]) -> Result<()> {
-        let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         self.write(&*self.store()?, WriteDurability::ForSession(access.session), |change| {
-            check_login_valid(change, login)?;
-            self.require_keys_approval(change, login, seen, &acts::KEY_DELETE, |act| act)?;
+            // `may_write` allows no caller without a login to destroy a key that has approvers.
+            if let Some(login) = access.login {
+                check_login_valid(change, login)?;
+                self.require_keys_approval(change, login, seen, &acts::KEY_DELETE, |act| act)?;
+            }
             for object in seen {
                 let id = object.load_unchanged_record(change)?.ok_or(Error::ObjectHandleInvalid)?.header.id;
                 restrictions::record_versions_of(change, object, owner_of(object))?;
