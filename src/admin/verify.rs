@@ -3,7 +3,7 @@
 use crate::wording::{advise_on_damaged_token, build_unusable_token_error, format_move_aside};
 use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Cause, Error};
 use strongroom_base::hint::{Hint, hint};
 use strongroom_base::path::quoted;
 use strongroom_protocol::admin::requests::backup::VerifyToken;
@@ -23,7 +23,10 @@ impl Execute<VerifyToken> for Host<'_> {
         let report = self.with_progress(|progress| token.verify(progress))?;
         let mut report = report.map_err(|error| {
             // Other commands refer to this one for a damaged record.
-            error.explain(|code| build_unusable_token_error(token, Error::new(code)))
+            match error.is(Cause::DamagedRecord) {
+                true => error.explain(|code| build_unusable_token_error(token, Error::new(code))),
+                false => build_unusable_token_error(token, error),
+            }
         })?;
         if report.faults.is_empty() {
             let _ = token.record_sound_file().inspect_err(Error::log);

@@ -69,12 +69,16 @@ pub fn format_move_aside(token: &Path) -> String {
     )
 }
 
+pub const TEST_TOKEN_ADVICE: &str = "Use this token through the drop-in for tests, or select a real one.";
+
 /// Builds the error for a token that cannot be opened or read. The token logs the underlying cause separately.
 pub fn build_unusable_token_error(token: &strongroom_token::Token, error: Error) -> Failure {
-    let has_damaged_record = error.is(Cause::DamagedRecord);
+    let (has_damaged_record, is_test_token) =
+        (error.is(Cause::DamagedRecord), error.is(Cause::OtherKindOfToken));
     error.explain(|code| {
         let next = match code {
             _ if has_damaged_record => code.remedy().into(),
+            _ if is_test_token => TEST_TOKEN_ADVICE.into(),
             Code::DeviceError => advise_on_damaged_token(token),
             _ => "run `strongroom doctor` to check the token's file and seal key.".into(),
         };

@@ -39,6 +39,8 @@ pub enum Cause {
     DamagedRecord,
     /// SQLite's pages are damaged in this host's token file, or a row on which all records depend.
     DamagedFile,
+    /// The token is a test token, and this is not the mode for tests, or the other way round.
+    OtherKindOfToken,
 }
 
 impl Cause {

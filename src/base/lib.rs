@@ -25,6 +25,7 @@ pub mod real_path;
 pub mod released_words;
 #[cfg(any(test, feature = "testing"))]
 pub mod seeded_rng;
+pub mod test_mode;
 pub mod text;
 pub mod time;
 pub mod warning;

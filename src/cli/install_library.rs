@@ -14,7 +14,8 @@ use strongroom_base::notices::queue_notice;
 use strongroom_files::output::{PendingFile, is_same_file};
 use strongroom_files::system::real_path;
 use strongroom_model::config::base_directory;
-use strongroom_softhsm2::{mark, tool};
+use strongroom_softhsm2::mark::{self, Edition};
+use strongroom_softhsm2::tool;
 
 pub(crate) const MODULE_FILE_NAME: &str = "libstrongroom.so";
 /// The path of the drop-in for SoftHSM2 below a prefix.
@@ -32,6 +33,9 @@ pub(crate) struct InstallLibrary {
     /// Install the drop-in for SoftHSM2 instead: lib/softhsm/libsofthsm2.so and bin/softhsm2-util.
     #[arg(long)]
     softhsm2: bool,
+    /// Install the drop-in for test suites: it takes weak keys, does not protect keys, and opens no real token.
+    #[arg(long, requires = "softhsm2", requires = "prefix")]
+    for_tests: bool,
 }
 
 impl Run for InstallLibrary {
@@ -49,7 +53,7 @@ impl Run for InstallLibrary {
         match BUILD_INFO.get().and_then(|build| build.library) {
             Some(library) => write(&path, library).and_then(|()| register_with_p11_kit(&prefix, &path))?,
             // p11-kit keeps the original, which the package updates.
-            None => write(&path, &self.read_installed_library()?)?,
+            None => write(&path, &mark::make_ordinary(self.read_installed_library()?))?,
         }
         let path = path.display().to_string();
         Ok(Output::message(format!("The PKCS#11 library is installed: {path}"), json!({ "library": path })))
@@ -60,37 +64,48 @@ impl InstallLibrary {
     fn install_drop_in(&self, prefix: &Path) -> CommandResult {
         let library_path = prefix.join(DROP_IN_LIBRARY);
         let tool_path = prefix.join("bin").join(tool::NAME);
-        for (path, is_ours) in
-            [(&library_path, mark::is_drop_in as fn(&[u8]) -> bool), (&tool_path, mark::is_our_tool)]
-        {
-            if path.symlink_metadata().is_ok() && !std::fs::read(path).is_ok_and(|bytes| is_ours(&bytes)) {
-                return Err(failure!(
-                    "{} is not Strongroom's drop-in, and was not replaced.",
-                    path.display()
-                )
-                .hint(
-                    "select another directory with --prefix, or install the package strongroom-softhsm2.",
-                ));
-            }
-        }
+        let edition = if self.for_tests { Edition::ForTests } else { Edition::DropIn };
+        check_replaceable(&library_path, edition, |library| mark::read_edition(library, &mark::OF_LIBRARY))?;
+        check_replaceable(&tool_path, edition, read_tool_edition)?;
         let embedded = BUILD_INFO.get().and_then(|build| build.library);
         let library =
             embedded.map_or_else(|| self.read_installed_library(), |library| Ok(library.to_vec()))?;
-        let library = mark::make_drop_in(library).ok_or_else(|| {
-            failure!("The installed {MODULE_FILE_NAME} is from a release without the drop-in.")
+        let library = mark::set_edition(library, &mark::OF_LIBRARY, edition).ok_or_else(|| {
+            failure!("The installed {MODULE_FILE_NAME} is from a release without {}.", describe(edition))
                 .hint("upgrade it, or set STRONGROOM to the path of this release's.")
         })?;
-        let program = std::env::current_exe()
-            .and_then(std::fs::read)
-            .map_err(|error| failure!("This command cannot read its own file: {error}."))?;
+        let program = self.read_own_file_as_tool()?;
         write(&library_path, &library)?;
         if !is_same_file(&tool_path, &std::env::current_exe().unwrap_or_default()) {
             write_with_mode(&tool_path, &program, 0o755)?;
         }
-        warn_of_real_tool();
+        warn_of_other_tool(edition);
+        if self.for_tests {
+            queue_notice(
+                "Use it only for throw-away keys. It does not protect them, and nothing else opens its tokens.".into(),
+            );
+        }
         let [library, tool] = [library_path, tool_path].map(|path| path.display().to_string());
-        let message = format!("The drop-in for SoftHSM2 is installed: {library} and {tool}");
+        let message = format!("Installed {}: {library} and {tool}", describe(edition));
         Ok(Output::message(message, json!({ "library": library, "tool": tool })))
+    }
+
+    fn read_own_file_as_tool(&self) -> Result<Vec<u8>, Failure> {
+        let program = std::env::current_exe()
+            .and_then(std::fs::read)
+            .map_err(|error| failure!("This command cannot read its own file: {error}."))?;
+        if !self.for_tests {
+            return Ok(program);
+        }
+        BUILD_INFO
+            .get()
+            .and_then(|build| mark::set_edition(program, &build.mark, Edition::ForTests))
+            .ok_or_else(|| {
+                Failure::new(
+                    "This command's file has been altered, so no tool for tests can be made from it.",
+                )
+                .hint("install Strongroom again.")
+            })
     }
 
     fn read_installed_library(&self) -> Result<Vec<u8>, Failure> {
@@ -109,13 +124,57 @@ impl InstallLibrary {
     }
 }
 
-fn warn_of_real_tool() {
+fn describe(edition: Edition) -> &'static str {
+    match edition {
+        Edition::Ordinary => "Strongroom's ordinary library",
+        Edition::DropIn => "the drop-in for SoftHSM2",
+        Edition::ForTests => "the drop-in for tests",
+    }
+}
+
+/// Returns which drop-in a `softhsm2-util` belongs to, unless it is another product's.
+fn read_tool_edition(program: &[u8]) -> Option<Edition> {
+    match BUILD_INFO.get().and_then(|build| mark::read_edition(program, &build.mark)) {
+        Some(Edition::ForTests) => Some(Edition::ForTests),
+        _ => mark::is_our_tool(program).then_some(Edition::DropIn),
+    }
+}
+
+/// Programs that use another product or edition would lose their tokens if its file were replaced.
+fn check_replaceable(
+    path: &Path,
+    edition: Edition,
+    read: fn(&[u8]) -> Option<Edition>,
+) -> Result<(), Failure> {
+    let present = std::fs::read(path).ok().and_then(|bytes| read(&bytes));
+    if present == Some(edition) || path.symlink_metadata().is_err() {
+        return Ok(());
+    }
+    let what = present.map_or_else(
+        || "is not Strongroom's drop-in".into(),
+        |other| format!("belongs to {}", describe(other)),
+    );
+    let failure = failure!("{} {what}, and was not replaced.", path.display());
+    Err(match edition {
+        Edition::ForTests => failure.hint("select another directory with --prefix."),
+        _ => failure
+            .hint("select another directory with --prefix, or install the package strongroom-softhsm2."),
+    })
+}
+
+fn warn_of_other_tool(edition: Edition) {
     let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let mut tools = std::env::split_paths(&search_path).map(|directory| directory.join(tool::NAME));
-    if let Some(real) = tools.find(|path| std::fs::read(path).is_ok_and(|bytes| !mark::is_our_tool(&bytes))) {
+    let other =
+        std::env::split_paths(&search_path).map(|directory| directory.join(tool::NAME)).find_map(|path| {
+            let found = read_tool_edition(&std::fs::read(&path).ok()?);
+            (found != Some(edition)).then_some((path, found))
+        });
+    if let Some((path, found)) = other {
+        let what = found
+            .map_or_else(|| "is still SoftHSM2's".into(), |other| format!("belongs to {}", describe(other)));
         queue_notice(format!(
-            "{} is still SoftHSM2's. A script must use the tool and the library of the same product.",
-            real.display()
+            "{} {what}. A script must use the tool and the library of the same installation.",
+            path.display()
         ));
     }
 }

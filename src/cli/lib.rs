@@ -97,13 +97,18 @@ use strongroom_protocol::admin::confirmation;
 #[cfg(unix)]
 use strongroom_store::with_one_busy_timeout;
 
-/// Build-time data that the `strongroom` executable passes to this crate: its Git commit and its embedded PKCS#11
-/// library.
+#[cfg(unix)]
+pub use strongroom_softhsm2::mark;
+
+/// What the `strongroom` executable knows about its own file.
 pub struct BuildInfo {
     /// The abbreviated Git commit that was built, if it is known.
     pub commit: Option<&'static str>,
     /// The contents of `libstrongroom.so`, if the executable embeds it.
     pub library: Option<&'static [u8]>,
+    /// The executable's mark, as it is in its file.
+    #[cfg(unix)]
+    pub mark: mark::FileMark,
 }
 
 static BUILD_INFO: OnceLock<BuildInfo> = OnceLock::new();
@@ -330,6 +335,8 @@ commands! {
 
 /// Runs the command that the process's arguments name, and returns its exit code.
 pub fn run(build: BuildInfo) -> ExitCode {
+    #[cfg(unix)]
+    mark::obey(&build.mark);
     BUILD_INFO.get_or_init(|| build);
     #[cfg(unix)]
     strongroom_replication::register();

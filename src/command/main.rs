@@ -4,7 +4,21 @@ use std::process::ExitCode;
 use strongroom_cli::BuildInfo;
 
 fn main() -> ExitCode {
-    strongroom_cli::run(BuildInfo { commit: option_env!("BUILD_COMMIT"), library: embedded_library() })
+    strongroom_cli::run(BuildInfo {
+        commit: option_env!("BUILD_COMMIT"),
+        library: embedded_library(),
+        #[cfg(unix)]
+        mark: read_mark(),
+    })
+}
+
+/// `strongroom install-library --softhsm2 --for-tests` changes these bytes in a copy of the file.
+#[cfg(unix)]
+#[allow(unsafe_code)]
+fn read_mark() -> strongroom_cli::mark::FileMark {
+    static MARK: strongroom_cli::mark::FileMark = strongroom_cli::mark::OF_COMMAND;
+    // SAFETY: the pointer is to a static. The read is volatile, because the compiler must not assume its value.
+    unsafe { (&raw const MARK).read_volatile() }
 }
 
 /// Returns the contents of `libstrongroom.so`.

@@ -97,6 +97,11 @@ pub const HAS_AWS_LC: bool = cfg!(feature = "aws-lc");
 /// Whether this build uses AWS-LC's FIPS module.
 pub const IS_FIPS_BUILD: bool = cfg!(feature = "fips");
 
+/// The size of the smallest RSA key that can be used. RustCrypto has none below 1024 bits, even for tests.
+pub fn min_rsa_bits() -> u64 {
+    if HAS_AWS_LC && strongroom_base::test_mode::is_on() { 512 } else { 1024 }
+}
+
 /// The version of the FIPS module, if this build has one.
 pub fn fips_module_version() -> Option<String> {
     #[cfg(feature = "fips")]

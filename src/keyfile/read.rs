@@ -448,6 +448,16 @@ fn decrypt_private_key(
     der: &[u8],
     passwords: &mut PasswordSource<'_>,
 ) -> Result<KeyFileContent, Failure> {
+    decrypt_pkcs8(path, der, passwords, parse_pkcs8_private_key)
+}
+
+/// Decrypts an EncryptedPrivateKeyInfo, and returns what `parse` makes of its PrivateKeyInfo.
+pub fn decrypt_pkcs8<T>(
+    path: &Path,
+    der: &[u8],
+    passwords: &mut PasswordSource<'_>,
+    parse: fn(&[u8]) -> Option<T>,
+) -> Result<T, Failure> {
     let (scheme, ciphertext) = split_encrypted_key_info(der)
         .ok_or_else(|| diagnosis::diagnose_rejected_der(path, der, Some("ENCRYPTED PRIVATE KEY")))?;
     let unsupported = || match diagnosis::algorithm_name(scheme) {
@@ -462,7 +472,7 @@ fn decrypt_private_key(
     passwords.unlock(path, |password| {
         let plaintext =
             scheme.decrypt(ciphertext, password).map_err(|error| error.into_problem(path, unsupported))?;
-        parse_pkcs8_private_key(&plaintext).ok_or_else(|| match ber::is_well_formed(&plaintext) {
+        parse(&plaintext).ok_or_else(|| match ber::is_well_formed(&plaintext) {
             true => diagnosis::diagnose_rejected_der(path, &plaintext, Some("key")),
             false => wrong_password_error(path),
         })

@@ -8,7 +8,9 @@ use cryptoki_sys::*;
 use strongroom_base::failure::Failure;
 use strongroom_crypto::der::{DerReader, OCTET_STRING, OID, element};
 use strongroom_crypto::pkcs8::{self, PrivateKey, PublicKey};
-use strongroom_crypto::{Edwards, Hash, Montgomery, RsaPublic, ec, edwards, ml_dsa, ml_kem, slh_dsa};
+use strongroom_crypto::{
+    Edwards, Hash, Montgomery, RsaPublic, ec, edwards, min_rsa_bits, ml_dsa, ml_kem, slh_dsa,
+};
 use strongroom_model::mechanism::{self, KeyMaterial, import};
 use strongroom_model::object::{AttributeEntry, Value};
 
@@ -32,8 +34,8 @@ fn invalid_key_error(what: impl Into<String>) -> Failure {
 /// Returns the reason why no token can use this RSA key, regardless of configuration, or `None` if it is usable.
 fn rsa_rejection_reason(bits: u64, exponent: &[u8]) -> Option<String> {
     match exponent.last() {
-        _ if !(1024..=8192).contains(&bits) => {
-            Some(format!("RSA keys must have 1024 to 8192 bits, but this one has {bits}."))
+        _ if !(min_rsa_bits()..=8192).contains(&bits) => {
+            Some(format!("RSA keys must have {} to 8192 bits, but this one has {bits}.", min_rsa_bits()))
         }
         Some(last) if last & 1 == 1 && exponent != [1] => None,
         _ => Some("Its public exponent is 1 or even, which is invalid for RSA.".into()),

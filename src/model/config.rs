@@ -223,6 +223,9 @@ pub struct KdfCost {
 }
 
 impl KdfCost {
+    /// The lowest cost that Argon2id has. It does not slow guessing down, so no configuration may ask for it.
+    pub const MIN: KdfCost = KdfCost { memory_kib: 8, passes: 1 };
+
     /// The highest cost that a configuration or a stored record may have. It is low when fuzzing, to keep inputs fast.
     pub const MAX: KdfCost = if cfg!(fuzzing) {
         KdfCost { memory_kib: 65536, passes: 3 }

@@ -21,6 +21,7 @@ use crate::object::template::ObjectBuilder;
 use crate::object::{AttributeType, Object};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::test_mode;
 use strongroom_crypto::{Direction, Hash, Mode, Secret, aes};
 
 /// The gate's proof that its caller is in this file.
@@ -48,6 +49,11 @@ impl<'a> Permit<'a> {
     pub(crate) fn bytes(self) -> &'a [u8] {
         value(self.0)
     }
+}
+
+/// In the mode for tests, returns any key's value for C_DigestKey, as SoftHSM2 does. No real key gets here.
+pub fn value_to_digest_in_tests(key: &Key) -> Option<Secret> {
+    test_mode::is_on().then(|| Secret::from(value(key)))
 }
 
 #[cold]
@@ -351,7 +357,9 @@ pub mod payload {
         let secret = |kind| material(object, kind);
         pkcs8::encode(&match key.key_type() {
             _ if key.class() == CKO_SECRET_KEY => return Ok(value()),
-            _ if key.class() != CKO_PRIVATE_KEY => return Err(Error::KeyNotWrappable),
+            _ if key.class() != CKO_PRIVATE_KEY || key.has_unknown_domain() => {
+                return Err(Error::KeyNotWrappable);
+            }
             Some(CKK_RSA) => PrivateKey::Rsa(read_rsa_private_components(object, secret)),
             Some(CKK_EC) => PrivateKey::Ec(key.curve()?, value(), Some(key.ec_private()?.public_point()?)),
             Some(CKK_EC_EDWARDS) => PrivateKey::Edwards(edwards::curve(object)?, value()),

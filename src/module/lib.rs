@@ -7,7 +7,7 @@ pub use strongroom_pkcs11::*;
 use strongroom_softhsm2::mark;
 
 /// `strongroom install-library --softhsm2` changes these bytes in a copy of the file.
-static MARK: mark::LibraryMark = mark::ORDINARY;
+static MARK: mark::FileMark = mark::OF_LIBRARY;
 
 fn prepare() {
     strongroom_replication::register();

@@ -3,9 +3,11 @@
 use super::memory::pad_with_spaces;
 use cryptoki_sys::*;
 use strongroom_base::error::{Code, Error, Result};
+use strongroom_base::test_mode;
+use strongroom_crypto::min_rsa_bits;
 use strongroom_model::config::{DropInSlot, is_drop_in};
 use strongroom_model::mechanism::{self, Mechanism};
-use strongroom_model::object::{Template, Value};
+use strongroom_model::object::{AttributeEntry, Template, Value};
 use strongroom_softhsm2::curves;
 
 const MANUFACTURER: &str = "SoftHSM project";
@@ -16,6 +18,10 @@ pub(crate) fn adapt_library_info(info: &mut CK_INFO) {
     info.libraryDescription =
         pad_with_spaces(concat!("Strongroom ", env!("CARGO_PKG_VERSION"), " as SoftHSM2"));
     info.libraryVersion = VERSION;
+    if test_mode::is_on() {
+        info.libraryDescription = pad_with_spaces("Implementation of PKCS11");
+        info.cryptokiVersion = CK_VERSION { major: 2, minor: 40 };
+    }
 }
 
 pub(crate) fn adapt_slot_info(info: &mut CK_SLOT_INFO, slot: CK_SLOT_ID) {
@@ -78,11 +84,23 @@ pub(crate) fn adapt_key_pair(
     public: &mut Template,
     private: &mut Template,
 ) -> Result<&'static Mechanism> {
+    if test_mode::is_on() {
+        public.iter_mut().chain(private.iter_mut()).for_each(round_modulus_bits_up);
+    }
     if !(is_drop_in() && row.id == CKM_EC_EDWARDS_KEY_PAIR_GEN && curves::names_montgomery_curve(public)) {
         return Ok(row);
     }
     [public, private].into_iter().for_each(curves::use_montgomery_type);
     mechanism::find(CKM_EC_MONTGOMERY_KEY_PAIR_GEN)
+}
+
+/// SoftHSM2 makes RSA keys of any size from its minimum on.
+fn round_modulus_bits_up(entry: &mut AttributeEntry) {
+    if let (CKA_MODULUS_BITS, Value::Ulong(bits)) = entry
+        && *bits >= min_rsa_bits()
+    {
+        *bits = bits.checked_next_multiple_of(mechanism::RSA_KEY_SIZE_STEP).unwrap_or(*bits);
+    }
 }
 
 /// SoftHSM2's ECDH takes a length of 0 for none, and then gives an AES key the greatest.

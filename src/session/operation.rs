@@ -462,7 +462,11 @@ impl Library {
         let mut state = session.state()?;
         state.operations.active_operation(Purpose::Digest)?;
         let key = session.slot.token.get_key_for_digest(session.access(&login), key)?;
-        let value = rules::read(key.record_use()?.object(), CKA_VALUE)?.to_c();
+        let key = key.record_use()?;
+        let value = match strongroom_model::flows::value_to_digest_in_tests(key) {
+            Some(value) => value,
+            None => rules::read(key.object(), CKA_VALUE)?.to_c(),
+        };
         state.operations.step(Purpose::Digest, false, |operation| {
             operation.is_multi_part = true;
             operation.transform()?.update(&value, &mut []).map(Some)

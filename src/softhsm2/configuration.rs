@@ -10,7 +10,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use strongroom_base::failure::{Failure, failure};
-use strongroom_model::config::{self, Config, DropInSlot, SealConfig, SlotConfig, read_small};
+use strongroom_base::test_mode;
+use strongroom_model::config::{
+    self, AllowSwitch, AllowedSwitches, Config, DropInSlot, KdfCost, SealConfig, SlotConfig, read_small,
+};
 use strongroom_model::mechanism;
 
 /// The system's file on Debian; on Fedora and Alpine; and after a build from source.
@@ -23,6 +26,9 @@ const DEFAULT_TOKEN_DIRECTORY: &str = "/var/lib/softhsm/tokens";
 /// OWASP's minimum for Argon2id, because scripts log in hundreds of times.
 const DEFAULT_COST: [(&str, &str); 2] =
     [("strongroom.kdf.memory_kib", "19456"), ("strongroom.kdf.passes", "2")];
+
+/// SoftHSM2 never locks a PIN. This is the most that a configuration may allow.
+const TEST_MAX_FAILURES: u32 = 1000;
 
 const AUDIT_LOGINS: &str = "strongroom.audit_logins";
 const WRITE_WITHOUT_LOGIN: &str = "strongroom.write_without_login";
@@ -106,6 +112,9 @@ impl DropInConfig {
             omits_logins: !flag(AUDIT_LOGINS, true)?,
             writes_without_login: flag(WRITE_WITHOUT_LOGIN, false)?,
         });
+        if test_mode::is_on() {
+            relax_for_tests(&mut slot);
+        }
         let directory =
             values.get("directories.tokendir").copied().unwrap_or(DEFAULT_TOKEN_DIRECTORY.as_bytes());
         let token_directory = std::path::absolute(OsStr::from_bytes(directory))
@@ -116,6 +125,17 @@ impl DropInConfig {
     /// Returns a configuration whose only slot, number 0, has the token in `directory`.
     pub fn for_one_token(&self, directory: &Path) -> Config {
         Config { slots: vec![place_slot(&self.slot, 0, directory, None)], ..self.library.clone() }
+    }
+}
+
+/// Test suites write their own `softhsm2.conf`, so the mode for tests needs no line in it, and obeys none of these.
+fn relax_for_tests(slot: &mut SlotConfig) {
+    slot.allow = AllowSwitch::ALL.iter().copied().fold(slot.allow, AllowedSwitches::with_switch);
+    slot.kdf = KdfCost::MIN;
+    slot.max_failures = TEST_MAX_FAILURES;
+    if let Some(drop_in) = &mut slot.drop_in {
+        drop_in.omits_logins = true;
+        drop_in.writes_without_login = true;
     }
 }
 

@@ -15,12 +15,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::access::{Access, check_access};
 use strongroom_base::directory::{check_links, is_trusted_account, locate};
+use strongroom_base::error::Cause;
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::hex;
+use strongroom_base::test_mode;
 use strongroom_crypto::Hash;
 use strongroom_model::Id;
 use strongroom_model::backup::{BACKUP_EXTENSION, BackupFile};
-use strongroom_model::config::read_small;
+use strongroom_model::config::{SlotConfig, read_small};
 use strongroom_store::Store;
 
 pub const TOKEN_FILE: &str = "token.db";
@@ -141,6 +143,7 @@ pub fn remove_token(
     {
         return Err(io::Error::other("it has been replaced meanwhile"));
     }
+    config.for_one_token(directory).slots.iter().try_for_each(check_own_kind)?;
     check_access(&location.directory.pinned_path(), Access::WRITE_OK)?;
     check_access(directory, Access::WRITE_OK)?;
     // Running programs keep a removed file, so erase it first, unless a link makes it another token's too.
@@ -164,6 +167,16 @@ pub fn remove_token(
         fs::remove_dir(location.pinned_path())?;
     }
     Ok(is_erased)
+}
+
+/// Neither tool deletes the other's tokens. One that cannot be opened may be real, so the tool for tests leaves it too.
+fn check_own_kind(slot: &SlotConfig) -> io::Result<()> {
+    match Store::open(slot) {
+        Err(error) if test_mode::is_on() || error.is(Cause::OtherKindOfToken) => {
+            Err(io::Error::other(error.to_line()))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn is_backup(path: &Path) -> bool {

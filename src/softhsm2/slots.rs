@@ -9,6 +9,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::format_names;
 use strongroom_base::path::parent_directory;
+use strongroom_base::test_mode;
 use strongroom_model::Id;
 use strongroom_model::config::{Config, SlotConfig};
 use strongroom_session::Library;
@@ -83,8 +84,13 @@ fn read_label(slot: SlotConfig) -> std::result::Result<String, String> {
 }
 
 pub fn build_unconverted_error(token: &Path) -> Failure {
+    let advice = if test_mode::is_on() {
+        "give the tests an empty directory, and make their token with `softhsm2-util --init-token`."
+    } else {
+        "stop the programs that use it, and run `strongroom slot convert-softhsm2`."
+    };
     failure!("{} is a token in SoftHSM2's format, which Strongroom does not use.", token.display())
-        .hint("stop the programs that use it, and run `strongroom slot convert-softhsm2`.")
+        .hint(advice)
 }
 
 /// The spare slot's number is the number of tokens. Its own directory is never created.

@@ -12,7 +12,8 @@ use super::connection::{read_meta, sql_error};
 use super::provider::{self, SealProvider};
 use super::{Id, StoreKeys};
 use rusqlite::Connection;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
+use strongroom_base::test_mode;
 use strongroom_base::time::unix_now;
 use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::hash::Hmac;
@@ -97,7 +98,7 @@ impl KeySlotKey {
         let mut salt = [0; 16];
         random::fill(&mut salt)?;
         let (memory_kib, passes) = match provider {
-            SealProvider::Key => (0, 0),
+            SealProvider::Key | SealProvider::TestKey => (0, 0),
             SealProvider::Passphrase => (ARGON2_MEMORY_KIB, ARGON2_PASSES),
         };
         let key = provider.derive_key(material, &salt, memory_kib, passes)?;
@@ -164,7 +165,7 @@ impl KeySlotRow {
         };
         // Bound the Argon2id costs, so that a tampered file cannot exhaust this host's memory.
         let has_valid_costs = match kdf.provider {
-            SealProvider::Key => true,
+            SealProvider::Key | SealProvider::TestKey => true,
             SealProvider::Passphrase => {
                 (8..=KdfCost::MAX.memory_kib).contains(&kdf.memory_kib)
                     && (1..=KdfCost::MAX.passes).contains(&kdf.passes)
@@ -322,6 +323,17 @@ pub(crate) fn unseal(connection: &Connection, config: &SlotConfig) -> Result<Sto
     }
 }
 
+fn build_other_kind_error() -> Error {
+    let reason = if test_mode::is_on() {
+        "this is a real token, and the drop-in for tests opens only those that it has made: give the tests a directory of \
+         their own, and make their token with the softhsm2-util that was installed with this library"
+    } else {
+        "this is a test token, which only the drop-in for tests opens (`strongroom install-library --softhsm2 --for-tests`); \
+         its keys are not protected, so it cannot become a real token"
+    };
+    Error::TokenNotRecognized.caused_by(Cause::OtherKindOfToken, reason)
+}
+
 fn explain_unseal_failure(rows: &[KeySlotRow], config: &SlotConfig) -> Error {
     if rows.is_empty() {
         return build_no_key_slot_error();
@@ -335,13 +347,17 @@ fn explain_unseal_failure(rows: &[KeySlotRow], config: &SlotConfig) -> Error {
             Some(_) => {}
         }
     }
+    let is_other_kind = |other: &SealProvider| (*other == SealProvider::TestKey) != test_mode::is_on();
+    if others.len() == rows.len() && others.iter().all(is_other_kind) {
+        return build_other_kind_error();
+    }
     let damaged = match damaged[..] {
         [] => String::new(),
         _ => {
             format!("; seal {} in the file is damaged or was written by a newer version", damaged.join(", "))
         }
     };
-    let kind = |provider| if provider == SealProvider::Key { "key file" } else { "passphrase" };
+    let kind = |provider| if provider == SealProvider::Passphrase { "passphrase" } else { "key file" };
     let described = provider::describe_source(&config.seal);
     Error::TokenNotRecognized.because(match others.first() {
         Some(other) if others.len() == rows.len() => format!(

@@ -16,6 +16,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use strongroom_base::directory::{Location, locate, require_regular};
 use strongroom_base::error::{Cause, Error, Result};
+use strongroom_base::test_mode;
 use strongroom_crypto::{Secret, argon2id, derive};
 use strongroom_model::config::{
     PassphraseSource, SealConfig, parse_password_file, read_small, trim_line_endings,
@@ -31,11 +32,14 @@ pub enum SealProvider {
     /// A key of 32 random bytes, read from a key file or a systemd credential.
     Key = 1,
     Passphrase = 2,
+    /// The key of a test token. The mode for tests uses nothing else, and nothing else uses it.
+    TestKey = 3,
 }
 
 impl SealProvider {
     pub fn of(config: &SealConfig) -> SealProvider {
         match config {
+            _ if test_mode::is_on() => SealProvider::TestKey,
             SealConfig::KeyFile(_) | SealConfig::DropInKeyFile(_) | SealConfig::Credential { .. } => {
                 SealProvider::Key
             }
@@ -44,7 +48,9 @@ impl SealProvider {
     }
 
     pub(crate) fn from_number(number: u8) -> Option<SealProvider> {
-        [SealProvider::Key, SealProvider::Passphrase].into_iter().find(|provider| *provider as u8 == number)
+        [SealProvider::Key, SealProvider::Passphrase, SealProvider::TestKey]
+            .into_iter()
+            .find(|provider| *provider as u8 == number)
     }
 
     /// Returns the name of this kind of secret, as used in CLI commands and in the audit log.
@@ -52,6 +58,7 @@ impl SealProvider {
         match self {
             SealProvider::Key => "key",
             SealProvider::Passphrase => "passphrase",
+            SealProvider::TestKey => "test key",
         }
     }
 
@@ -66,6 +73,7 @@ impl SealProvider {
     ) -> Result<Secret> {
         match self {
             SealProvider::Key => Ok(derive::hkdf_sha256(salt, material, b"strongroom key file", 32)),
+            SealProvider::TestKey => Ok(derive::hkdf_sha256(salt, material, b"strongroom test token", 32)),
             SealProvider::Passphrase => argon2id::derive(material, salt, memory_kib, passes),
         }
     }

@@ -14,7 +14,7 @@ from pathlib import Path
 ULONG = c.c_ulong
 PIN, SO_PIN = b"1234", b"567890"
 PINS = "--pin 1234 --so-pin 567890"
-REAL, DROP_IN = Path("/usr"), Path(os.environ["DROP_IN"])
+REAL, DROP_IN, FOR_TESTS = Path("/usr"), Path(os.environ["DROP_IN"]), Path(os.environ["FOR_TESTS"])
 P256 = bytes.fromhex("06082a8648ce3d030107")
 HEADERS = "".join(path.read_text() for path in (Path(__file__).parents[3] / "include").glob("*.h"))
 CK = {name: int(value, 0) for name, value in re.findall(r"#define\s+(CK\w+)\s+\(?(0x[\da-fA-F]+|\d+)U", HEADERS)}

@@ -1,10 +1,11 @@
 """Prints the drop-in's times beside SoftHSM2's: ONLY=speed run MODULE.so"""
+import resource
 import shutil
 import statistics
 import sys
 import time
 
-from harness import DROP_IN, PINS, REAL, Case
+from harness import DROP_IN, FOR_TESTS, PINS, REAL, Case
 
 SCRIPT = f"""rm -rf tokens/*; softhsm2-util --init-token --free --label one {PINS}
     softhsm2-util --import key.pem --token one --label key --id 01 --pin 1234
@@ -27,6 +28,28 @@ class Speed(Case):
         rounds = [[seconds(product, SCRIPT) for product in products] for _ in range(15)]
         real, ours, half = map(statistics.median, zip(*rounds, strict=True))
         print(f"script: SoftHSM2 {real:.3f} s, drop-in {ours:.3f} s, without hashing {2 * half - ours:.3f} s", file=sys.stderr)
+
+    def test_mode_for_tests(self):
+        """Compares the processor time of whole programs that log in, and of logins inside one program."""
+        def measure(work, product):
+            before = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
+            work(product)
+            after = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
+            return sum(end.ru_utime + end.ru_stime - start.ru_utime - start.ru_stime for start, end in zip(before, after, strict=True))
+
+        def log_in_often(product):
+            for _ in range(100):
+                product.log_in()
+                product.use("Sign", *product.find(CLASS="CKO_PRIVATE_KEY"), "SHA256_RSA_PKCS")
+            product.stop()
+
+        products = [self.product(prefix) for prefix in (REAL, FOR_TESTS)]
+        for product in products:
+            product.sh("openssl genrsa -out key.pem 2048")
+        for name, work in [("script", lambda product: product.sh(SCRIPT)), ("logins", log_in_often)]:
+            rounds = [[measure(work, product) for product in products] for _ in range(15)]
+            real, ours = map(statistics.median, zip(*rounds, strict=True))
+            print(f"{name}: SoftHSM2 {real:.3f} s, for tests {ours:.3f} s of processor time, ratio {ours / real:.2f}", file=sys.stderr)
 
     def test_listing(self):
         ours = self.product(DROP_IN)

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pexpect
 from harness import (
     DROP_IN,
+    FOR_TESTS,
     P256,
     PINS,
     REAL,
@@ -255,7 +256,7 @@ class Directories(Case):
         self.sh(f"{TOOL} -O")
         # This program exits without C_Finalize.
         program = "from harness import *; p = Product(DROP_IN, Path.cwd()); p.log_in(); p.generate(token=True, value_len=32)"
-        self.sh(f"DROP_IN={DROP_IN} PYTHONPATH={os.path.dirname(__file__)} /usr/bin/python3 -Bc '{program}'")
+        self.sh(f"DROP_IN={DROP_IN} FOR_TESTS={FOR_TESTS} PYTHONPATH={os.path.dirname(__file__)} /usr/bin/python3 -Bc '{program}'")
         ours.generate(token=True, value_len=32)
         ours.log_in()
         self.assertEqual(len(ours.find(CLASS="CKO_SECRET_KEY")), 3)

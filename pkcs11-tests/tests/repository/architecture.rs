@@ -350,6 +350,7 @@ const KEY_MATERIAL_EXITS: &[(&str, &[&str])] = &[
     ("material::reveal(", &["model/object/rules/mod.rs"]),
     ("read_borrowed(", &["model/object/rules/mod.rs", "model/object/search.rs", "model/object/template.rs"]),
     ("rules::read(", &["session/operation.rs", "token/objects/changes.rs", "token/objects/sharing.rs"]),
+    ("value_to_digest_in_tests(", &["model/flows.rs", "session/operation.rs"]),
     ("join_session_copy(", &["token/objects/session_copies.rs"]),
     ("WrappableKey::new(", &["session/wrap.rs"]),
     ("shared_secret(key", &["model/flows.rs", "model/mechanism/ecdh_aes.rs"]),

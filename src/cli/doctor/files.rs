@@ -10,8 +10,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::SystemTime;
-use strongroom_admin::wording::{advise_on_damaged_token, advise_on_incomplete_token};
-use strongroom_base::error::{Code, Error};
+use strongroom_admin::wording::{TEST_TOKEN_ADVICE, advise_on_damaged_token, advise_on_incomplete_token};
+use strongroom_base::error::{Cause, Code, Error};
 use strongroom_model::config::{AllowSwitch, PassphraseSource, SealConfig, SlotConfig};
 use strongroom_model::token::Role;
 use strongroom_store::{explain_kubernetes_mode, forbidden_mode_bits, free_disk_space};
@@ -326,6 +326,7 @@ fn check_near_lockout(check: String, token: &Token, max_failures: u32) -> Option
 fn report_unusable_token(check: String, token: &Token, error: Error) -> Finding {
     error.log();
     let next = match error.code() {
+        _ if error.is(Cause::OtherKindOfToken) => TEST_TOKEN_ADVICE.to_owned(),
         Code::DeviceError => advise_on_incomplete_token(token).unwrap_or(error.remedy()).to_owned(),
         _ => format!(
             "See the error below for the cause. If the file or its seal key is lost for good: {}",

@@ -12,15 +12,19 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::ExitCode;
 use strongroom_base::error::{Error, Reason, printable};
+use strongroom_base::test_mode;
 use strongroom_base::warning::print_stderr;
 use strongroom_crypto::Secret;
 use strongroom_softhsm2::configuration::DropInConfig;
+use strongroom_softhsm2::mark::{self, Edition};
+use strongroom_softhsm2::slots;
 use strongroom_softhsm2::tool::{NAME, ToolAction, ToolOptions, USAGE, VERSION};
-use strongroom_softhsm2::{mark, slots};
 
+/// The tool for tests is the tool under any name, so that no other command works on a test token.
 pub(crate) fn is_invoked() -> bool {
     let program = std::env::args_os().next().unwrap_or_default();
-    Path::new(&program).file_name().is_some_and(|name| name.as_bytes().starts_with(NAME.as_bytes()))
+    test_mode::is_on()
+        || Path::new(&program).file_name().is_some_and(|name| name.as_bytes().starts_with(NAME.as_bytes()))
 }
 
 pub(crate) fn run() -> ExitCode {
@@ -57,7 +61,7 @@ fn carry_out(action: ToolAction, options: &ToolOptions) -> Result<(), Failure> {
         ToolAction::DeleteToken => delete_token(options)?,
         ToolAction::ShowConfig => show_config(options)?,
         ToolAction::Version => say(VERSION),
-        ToolAction::Help => say(USAGE.trim_end()),
+        ToolAction::Help => say_usage(),
         ToolAction::UnknownOption(word) => {
             // What follows the name may be a PIN.
             let word = word.to_string_lossy();
@@ -65,10 +69,10 @@ fn carry_out(action: ToolAction, options: &ToolOptions) -> Result<(), Failure> {
                 "{NAME}: unknown, ambiguous or incomplete option {}\n",
                 word.split('=').next().unwrap_or_default()
             ));
-            say(USAGE.trim_end());
+            say_usage();
         }
         ToolAction::Unclear => {
-            say(USAGE.trim_end());
+            say_usage();
             return Err(Failure::new("Give exactly one action."));
         }
     }
@@ -78,6 +82,13 @@ fn carry_out(action: ToolAction, options: &ToolOptions) -> Result<(), Failure> {
 /// A reader that has gone, such as `grep -q`, does not stop the action.
 pub(super) fn say(line: impl Display) {
     let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+fn say_usage() {
+    say(USAGE.trim_end());
+    if test_mode::is_on() {
+        say("This copy is only for tests. It does not protect keys, and opens no real token.");
+    }
 }
 
 /// Returns whether every slot could be described.
@@ -211,7 +222,7 @@ fn delete_token(options: &ToolOptions) -> Result<(), Failure> {
             failure!("--module {} cannot be read: {error}.", path.display())
                 .hint("give its path, or leave the option out.")
         })?;
-        if !mark::is_drop_in(&library) {
+        if mark::read_edition(&library, &mark::OF_LIBRARY) != Some(Edition::of_running_drop_in()) {
             return Err(Failure::new("--delete-token cannot delete the token of another --module."));
         }
     }

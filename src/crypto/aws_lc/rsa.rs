@@ -2,7 +2,7 @@
 
 use super::big::{self, Big};
 use super::{check, not_null, owned};
-use crate::{Hash, RsaParts, RsaPublic, Secret, cancellation, pkcs1, portable};
+use crate::{Hash, RsaParts, RsaPublic, Secret, cancellation, min_rsa_bits, pkcs1, portable};
 use aws_lc_sys as aws;
 use std::ptr::null_mut;
 use strongroom_base::error::{Code, Error, Result};
@@ -69,8 +69,9 @@ impl PrivateKey {
         // SAFETY: the handles are valid. The components belong to the key, and are copied before the key is freed.
         unsafe {
             let key = Handle(not_null(aws::RSA_new(), Code::HostMemory)?);
-            // `RSA_generate_key_fips` supports only the exponent 65537, and sizes that are multiples of 128 bits.
-            let fips = cfg!(feature = "fips") && public_exponent == [1, 0, 1] && bits.is_multiple_of(128);
+            // `RSA_generate_key_fips` supports only the exponent 65537, and multiples of 128 bits from 2048.
+            let is_fips_size = bits >= 2048 && bits.is_multiple_of(128);
+            let fips = cfg!(feature = "fips") && public_exponent == [1, 0, 1] && is_fips_size;
             let mut progress: aws::BN_GENCB = std::mem::zeroed();
             aws::BN_GENCB_set(&mut progress, Some(should_continue), null_mut());
             let made = if fips {
@@ -180,7 +181,7 @@ impl PrivateKey {
 }
 
 impl PublicKey {
-    /// Parses a public key. Returns `AttributeValueInvalid` unless the modulus is odd with 1024 to 8192 bits, and the
+    /// Parses a public key. Returns `AttributeValueInvalid` unless the modulus is odd with [`min_rsa_bits`] to 8192 bits, and the
     /// exponent is odd and at least 3.
     pub fn new(public: &RsaPublic) -> Result<Self> {
         let (n, e) = (Big::from_bytes(&public.modulus)?, Big::from_bytes(&public.public_exponent)?);
@@ -190,7 +191,7 @@ impl PublicKey {
             let odd =
                 aws::BN_is_odd(n.get()) == 1 && aws::BN_is_odd(e.get()) == 1 && aws::BN_is_one(e.get()) == 0;
             let plain = bits.div_ceil(8) == public.modulus.len();
-            if !odd || !plain || !(1024..=8192).contains(&bits) {
+            if !odd || !plain || !(min_rsa_bits() as usize..=8192).contains(&bits) {
                 return Err(Error::AttributeValueInvalid);
             }
             let key =

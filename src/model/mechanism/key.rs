@@ -15,6 +15,7 @@ use once_cell::sync::OnceCell;
 use std::borrow::Cow;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::test_mode;
 use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{
     Curve, Hash, RsaParts, RsaPublic, Secret, aes, ec, edwards, ml_dsa, ml_kem, rsa, sha512_t, slh_dsa,
@@ -150,6 +151,17 @@ pub(super) fn size(object: &Object) -> u64 {
 }
 
 impl Key {
+    /// Returns whether the key has a curve or group that we lack. Only the mode for tests stores such a key.
+    #[inline]
+    pub fn has_unknown_domain(&self) -> bool {
+        test_mode::is_on()
+            && match self.key_type() {
+                Some(CKK_EC | CKK_EC_EDWARDS | CKK_EC_MONTGOMERY) => self.size() == 0,
+                Some(CKK_DH) => super::dh::group(&self.object).is_err(),
+                _ => false,
+            }
+    }
+
     pub fn new(mut object: Object) -> Key {
         object.enclose_material();
         Key {

@@ -67,8 +67,10 @@ use crate::object::{AttributeType, Object, Template, Value};
 use approval::ApprovalFailure;
 use cryptoki_sys::*;
 use once_cell::sync::Lazy;
+pub use rsa::RSA_KEY_SIZE_STEP;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::test_mode;
 use strongroom_crypto::{Direction, Edwards, Secret};
 
 /// The attributes that a mechanism contributes to a new object: key material, and values computed from it.
@@ -322,10 +324,18 @@ impl Mechanism {
         matches!(self.id, CKM_AES_KEY_WRAP | cloudhsm::KEY_WRAP_NO_PAD)
     }
 
+    /// Returns `sizes` as they apply in this process.
+    #[inline]
+    pub fn accepted_key_sizes(&self) -> (u64, u64) {
+        let is_widened =
+            test_mode::is_on() && self.keys == [CKK_RSA] && self.id != CKM_RSA_X9_31_KEY_PAIR_GEN;
+        if is_widened { rsa::widen_for_tests(self.sizes) } else { self.sizes }
+    }
+
     /// Returns the key sizes that C_GetMechanismInfo reports. They can differ from `sizes`: PKCS#11 specifies bits
     /// instead of bytes for some mechanisms, and the size of the output key for others.
     pub fn reported_key_sizes(&self) -> (u64, u64) {
-        let (min, max) = self.sizes;
+        let (min, max) = self.accepted_key_sizes();
         match self.id {
             CKM_SP800_108_COUNTER_KDF
             | CKM_SP800_108_FEEDBACK_KDF

@@ -10,25 +10,29 @@ use crate::object::Object;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Code, Error, Result};
+use strongroom_base::test_mode;
 use strongroom_crypto::portable::x931;
-use strongroom_crypto::{Direction, Hash, RsaParts, Secret, rsa};
+use strongroom_crypto::{Direction, Hash, RsaParts, Secret, min_rsa_bits, rsa};
 
 const KEY_TYPES: &[u64] = &[CKK_RSA];
 const GENERATED_KEY_SIZE_RANGE: (u64, u64) = (2048, 8192);
 /// Sizes of generated keys must be multiples of this many bits, as AWS-LC requires.
-const KEY_SIZE_STEP: u64 = 128;
+pub const RSA_KEY_SIZE_STEP: u64 = 128;
 pub(super) const ACCEPTED_KEY_SIZE_RANGE: (u64, u64) = (1024, 8192);
 
 type RsaKeyGeneratorFn = fn(usize, &[u8]) -> Result<RsaParts>;
 
+/// Returns a range of key sizes as it applies in this process. Test suites use small keys, because those are quick.
+pub(super) fn widen_for_tests((min, max): (u64, u64)) -> (u64, u64) {
+    (if test_mode::is_on() { min_rsa_bits() } else { min }, max)
+}
+
 fn generate_pair(public: &Object, generator: RsaKeyGeneratorFn) -> Result<(KeyMaterial, KeyMaterial)> {
     let bits = public.number(CKA_MODULUS_BITS).ok_or(Error::TemplateIncomplete)?;
-    if !(GENERATED_KEY_SIZE_RANGE.0..=GENERATED_KEY_SIZE_RANGE.1).contains(&bits)
-        || !bits.is_multiple_of(KEY_SIZE_STEP)
-    {
-        let (min, max) = GENERATED_KEY_SIZE_RANGE;
+    let (min, max) = widen_for_tests(GENERATED_KEY_SIZE_RANGE);
+    if !(min..=max).contains(&bits) || !bits.is_multiple_of(RSA_KEY_SIZE_STEP) {
         return Err(Error::KeySizeRange.because(format_args!(
-            "a new RSA key has {min} to {max} bits, in multiples of {KEY_SIZE_STEP}, not {bits}"
+            "a new RSA key has {min} to {max} bits, in multiples of {RSA_KEY_SIZE_STEP}, not {bits}"
         )));
     }
     let supplied_exponent = public.bytes(CKA_PUBLIC_EXPONENT);
@@ -46,7 +50,7 @@ fn generate_pair(public: &Object, generator: RsaKeyGeneratorFn) -> Result<(KeyMa
 /// Generates a key pair according to ANSI X9.31. The size must be a multiple of 256 bits, and the exponent at least
 /// 65537.
 fn generate_x931(bits: usize, exponent: &[u8]) -> Result<RsaParts> {
-    if !bits.is_multiple_of(256) {
+    if !bits.is_multiple_of(256) || (bits as u64) < GENERATED_KEY_SIZE_RANGE.0 {
         return Err(Error::KeySizeRange);
     }
     if exponent.len() < 3 {

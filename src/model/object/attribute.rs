@@ -108,7 +108,7 @@ macro_rules! attributes {
             match kind {
                 $($flag => Some((stringify!($flag), AttributeShape::Bool)),)+
                 $($($name => Some((stringify!($name), AttributeShape::$shape)),)+)*
-                _ => None,
+                _ => super::rules::describe_stored_only_attribute(kind),
             }
         }
 

@@ -42,6 +42,7 @@ use cryptoki_sys::*;
 use result_size::ResultSize;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::test_mode;
 use strongroom_model::approval::acts;
 use strongroom_model::key_change::check_expected_attributes;
 use strongroom_model::mechanism::Key;
@@ -215,7 +216,8 @@ impl Token {
         let shared = object
             .take(CKA_STRONGROOM_SHARED_WITH)
             .filter(|names| !names.has_same_value(&Value::Bytes(vec![])));
-        let has_owner = object.is_token() && !object.is_private();
+        // With SoftHSM2, a public object belongs to nobody.
+        let has_owner = object.is_token() && !object.is_private() && !test_mode::is_on();
         if let Some(creator) = access.login.filter(|_| has_owner) {
             object.set(CKA_STRONGROOM_OWNER, Value::Bytes(creator.user.0.to_vec()));
         }

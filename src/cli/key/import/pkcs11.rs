@@ -22,6 +22,7 @@ use strongroom_operations::import::{self, ImportError, ImportResult};
 use strongroom_operations::key::state::AttributeReader;
 use strongroom_operations::parameters::Bytes;
 use strongroom_pkcs11::MANUFACTURER;
+use strongroom_softhsm2::mark::{self, Edition};
 
 /// The attributes that restrict a key's use in the source token, with their names for `--attributes`.
 const RESTRICTIONS: [(u64, &str); 3] = [
@@ -262,6 +263,11 @@ impl Pkcs11 {
         // Open the destination token before loading the third-party PKCS#11 module. That module may load a second copy
         // of Strongroom, for example through p11-kit's proxy, and the second copy must not open the token's file first.
         context.session()?;
+        let library = std::fs::read(&self.module).unwrap_or_default();
+        if mark::read_edition(&library, &mark::OF_LIBRARY) == Some(Edition::ForTests) {
+            return Err(Failure::new("That is the drop-in for tests, whose keys were never protected.")
+                .hint("create new keys in this token."));
+        }
         let module = Module::load(&self.module)?;
         if module.manufacturer()? == MANUFACTURER {
             return Err(Failure::new("That is Strongroom's own library, not another token's.")

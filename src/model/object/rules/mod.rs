@@ -5,6 +5,7 @@
 //! to add an attribute or a key type. `template.rs` applies them to templates and changes.
 
 mod rows;
+mod stored_only;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use std::borrow::Cow;
 use strongroom_base::error::{Error, Result};
 
 pub use rows::HMAC_KEY_TYPES;
+pub(crate) use stored_only::{describe_stored_only_attribute, is_stored_only};
 
 /// The value of an attribute that the template leaves out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,11 +137,16 @@ impl AttributeRules {
         if let Some(table) = rows::table_for_class(class) {
             return Ok(AttributeRules(table));
         }
-        if !matches!(class, CKO_PUBLIC_KEY | CKO_PRIVATE_KEY | CKO_SECRET_KEY) {
-            return Err(Error::AttributeValueInvalid);
-        }
-        let key_type = key_type.ok_or(Error::TemplateIncomplete)?;
-        rows::table_for_key_type(class, key_type).map(AttributeRules).ok_or(Error::AttributeValueInvalid)
+        let table = match class {
+            CKO_PUBLIC_KEY | CKO_PRIVATE_KEY | CKO_SECRET_KEY => {
+                rows::table_for_key_type(class, key_type.ok_or(Error::TemplateIncomplete)?)
+            }
+            _ => None,
+        };
+        table
+            .or_else(|| stored_only::find_table(class, key_type))
+            .map(AttributeRules)
+            .ok_or(Error::AttributeValueInvalid)
     }
 
     pub(crate) fn of(object: &Object) -> Result<AttributeRules> {

@@ -29,7 +29,7 @@ const WRAP_USAGES: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP];
 const KEY_MANAGEMENT_USAGES: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
 
 /// The attribute rules that all objects share (PKCS#11 3.2 §4.3, §4.4).
-const COMMON_OBJECT_RULES: &[AttributeRule] = &[
+pub(super) const COMMON_OBJECT_RULES: &[AttributeRule] = &[
     bytes(CKA_CLASS, REQUIRED_ON_CREATE),
     flag(CKA_TOKEN, false, MODIFIABLE_ON_COPY),
     flag(CKA_PRIVATE, false, MODIFIABLE_ON_COPY | READ_ONLY_ONCE_TRUE),
@@ -113,7 +113,7 @@ const VALIDATION_RULES: &[AttributeRule] = &[
 ];
 
 /// The attribute rules that all keys share (PKCS#11 3.2 §4.7).
-const COMMON_KEY_RULES: &[AttributeRule] = &[
+pub(super) const COMMON_KEY_RULES: &[AttributeRule] = &[
     bytes(CKA_KEY_TYPE, REQUIRED_ON_CREATE),
     bytes(CKA_ID, MODIFIABLE | MODIFIABLE_ON_COPY),
     bytes(CKA_START_DATE, MODIFIABLE | MODIFIABLE_ON_COPY),
@@ -135,7 +135,7 @@ const COMMON_KEY_RULES: &[AttributeRule] = &[
 
 /// The attribute rules for public keys (PKCS#11 3.2 §4.8). CKA_VERIFY and CKA_ENCRYPT default to true, and CKA_WRAP to
 /// false.
-const PUBLIC_KEY_RULES: &[AttributeRule] = &[
+pub(super) const PUBLIC_KEY_RULES: &[AttributeRule] = &[
     bytes(CKA_SUBJECT, MODIFIABLE | MODIFIABLE_ON_COPY),
     flag(CKA_ENCRYPT, true, USAGE_FLAGS),
     flag(CKA_VERIFY, true, USAGE_FLAGS),
@@ -153,7 +153,7 @@ const PUBLIC_KEY_RULES: &[AttributeRule] = &[
 
 /// Private keys (§4.9). By default they are private, sensitive and non-extractable. CKA_SIGN_RECOVER defaults to false,
 /// because otherwise a key could still sign after its CKA_SIGN was cleared.
-const PRIVATE_KEY_RULES: &[AttributeRule] = &[
+pub(super) const PRIVATE_KEY_RULES: &[AttributeRule] = &[
     flag(CKA_PRIVATE, true, MODIFIABLE_ON_COPY | READ_ONLY_ONCE_TRUE),
     bytes(CKA_SUBJECT, MODIFIABLE | MODIFIABLE_ON_COPY),
     flag(CKA_SENSITIVE, true, MODIFIABLE | MODIFIABLE_ON_COPY | READ_ONLY_ONCE_TRUE),
@@ -182,7 +182,7 @@ const PRIVATE_KEY_RULES: &[AttributeRule] = &[
 /// The attribute rules for secret keys (PKCS#11 3.2 §4.10). By default they are private, sensitive and non-extractable,
 /// and can encrypt, decrypt, sign and verify, but not wrap. `template.rs` makes one exception: a session key imported
 /// for derivation is readable by default.
-const SECRET_KEY_RULES: &[AttributeRule] = &[
+pub(super) const SECRET_KEY_RULES: &[AttributeRule] = &[
     flag(CKA_PRIVATE, true, MODIFIABLE_ON_COPY | READ_ONLY_ONCE_TRUE),
     flag(CKA_SENSITIVE, true, MODIFIABLE | MODIFIABLE_ON_COPY | READ_ONLY_ONCE_TRUE),
     rule_defaulting_to_true_unless(CKA_ENCRYPT, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
