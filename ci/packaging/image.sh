@@ -50,9 +50,13 @@ drop_in_tree() { # drop_in_tree TREE COMMAND LIBRARY
 }
 
 # /softhsm2 is for `COPY --from=strongroom /softhsm2 /`. Its configuration is the last that the drop-in looks for.
+# COPY gives an existing directory the owner and mode of the one here. So this tree has only directories that are root's
+# with mode 755 in Debian, and not the one for tokens, which the drop-in creates if SoftHSM2's package has not.
 image_drop_in() { # image_drop_in TREE
     drop_in_tree "$1/softhsm2" "$1$image_entrypoint" "$1/usr/lib/pkcs11/libstrongroom.so"
     ln "$1$image_entrypoint" "$1/softhsm2/usr/bin"
-    mkdir -p "$1"/softhsm2/{usr/local/etc,var/lib/softhsm/tokens}
+    mkdir -p "$1"/softhsm2/usr/{local/etc,share/p11-kit/modules}
     echo "directories.tokendir = /var/lib/softhsm/tokens" >"$1/softhsm2/usr/local/etc/softhsm2.conf"
+    echo "module: /usr/lib/${machine:-$(uname -m)}-linux-gnu/softhsm/libsofthsm2.so" \
+        >"$1/softhsm2/usr/share/p11-kit/modules/softhsm2.module"
 }

@@ -22,7 +22,7 @@ const SYSTEM_FILES: [&str; 3] =
 /// An account's own file, below its home directory.
 const OWN_FILE: &str = ".config/softhsm2/softhsm2.conf";
 const ADVICE: &str = "set SOFTHSM2_CONF to a readable file with the line: directories.tokendir = DIRECTORY";
-const DEFAULT_TOKEN_DIRECTORY: &str = "/var/lib/softhsm/tokens";
+pub(crate) const DEFAULT_TOKEN_DIRECTORY: &str = "/var/lib/softhsm/tokens";
 /// OWASP's minimum for Argon2id, because scripts log in hundreds of times.
 const DEFAULT_COST: [(&str, &str); 2] =
     [("strongroom.kdf.memory_kib", "19456"), ("strongroom.kdf.passes", "2")];

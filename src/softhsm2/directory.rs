@@ -3,7 +3,7 @@
 //! The serial number gives the slot number. It is outside the token's file so that it survives C_InitToken and restores,
 //! and so that C_Initialize opens no token.
 
-use crate::configuration::DropInConfig;
+use crate::configuration::{DEFAULT_TOKEN_DIRECTORY, DropInConfig};
 use crate::draft::DRAFT_PREFIX;
 use crate::reader::{OldFormat, examine_directory};
 use rustix::io::Errno;
@@ -42,10 +42,22 @@ pub struct TokenDirectories {
     pub unusable: Vec<(PathBuf, String)>,
 }
 
+/// Returns whether this is the default directory on a system that has never had SoftHSM2's. An image's layer cannot bring
+/// it along, because that would change the owner and mode of an existing one. Any other missing directory is an error, as
+/// with SoftHSM2: it may be on a volume that is not mounted.
+pub(crate) fn is_created_on_first_use(token_directory: &Path) -> bool {
+    let is_missing =
+        |path: &Path| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+    token_directory == Path::new(DEFAULT_TOKEN_DIRECTORY) && token_directory.parent().is_some_and(is_missing)
+}
+
 /// Lists the tokens by name. Like SoftHSM2, it ignores symbolic links.
 pub fn scan(token_directory: &Path) -> Result<TokenDirectories, Failure> {
     let failed =
         |error| failure!("The directory of tokens {} cannot be read: {error}.", token_directory.display());
+    if is_created_on_first_use(token_directory) {
+        return Ok(TokenDirectories::default());
+    }
     check_links(token_directory).map_err(failed)?;
     let mut entries: Vec<_> = fs::read_dir(token_directory).and_then(Iterator::collect).map_err(failed)?;
     entries.retain(|entry| {

@@ -3,6 +3,8 @@
 use crate::configuration::{self, DropInConfig, place_slot};
 use crate::directory::{self, read_serial, serial_of, slot_number};
 use crate::draft::{DRAFT_PREFIX, DraftDirectory};
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::directory::HeldDirectory;
 use strongroom_base::error::{Error, Result};
@@ -148,6 +150,9 @@ fn take_spare_slot(library: &Library, spare: &SlotConfig, name: Id, pin: &[u8], 
             format!("no token can be created in {}: {error}", parent.display()),
         )
     };
+    if directory::is_created_on_first_use(parent) {
+        DirBuilder::new().recursive(true).mode(0o755).create(parent).map_err(failed)?;
+    }
     let held_parent = HeldDirectory::open(parent).map_err(failed)?;
     let draft = DraftDirectory::create(&held_parent, name).map_err(failed)?;
     Token::new(place_slot(spare, spare.id, &draft.directory.pinned_path(), None)).initialize(pin, label)?;
