@@ -3,10 +3,10 @@
 use super::download::download_backup;
 use super::secrets::RecipientOptions;
 use crate::context::{Context, Run};
-use crate::output::{CommandResult, Output};
+use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use std::path::{Path, PathBuf};
-use strongroom_base::error::printable;
+use strongroom_base::error::{Code, printable};
 use strongroom_base::notices::queue_notice;
 use strongroom_model::backup::BackupHeader;
 
@@ -31,6 +31,28 @@ pub(crate) struct BackupCreate {
 
 impl Run for BackupCreate {
     fn run(&self, context: &mut Context) -> CommandResult {
+        self.create(context).map_err(|failure| {
+            let is_damaged = failure.errors.iter().any(|error| error.code() == Code::DeviceError);
+            if self.partial && is_damaged { advise_on_complete_backup(context, failure) } else { failure }
+        })
+    }
+}
+
+/// The usual advice for damage is `strongroom verify`, which would advise a partial backup again.
+#[cfg_attr(windows, expect(unused_variables, reason = "a Windows machine has no token file"))]
+fn advise_on_complete_backup(context: &mut Context, failure: Failure) -> Failure {
+    let failure = failure.because("The damage prevents even a partial backup.");
+    #[cfg(unix)]
+    if let Ok(token) = context.token() {
+        return failure.hint(strongroom_admin::wording::advise_on_damaged_token(token));
+    }
+    failure.hint(
+        "back up another member of the cluster, or restore the last complete backup on the token's host.",
+    )
+}
+
+impl BackupCreate {
+    fn create(&self, context: &mut Context) -> CommandResult {
         #[cfg(unix)]
         if self.scheduled {
             return super::local::create_scheduled_backup(context);

@@ -5,22 +5,29 @@ use pkcs11_tests::cli::assert_contains;
 
 const RESTORE: &str = "strongroom backup restore backup --recovery-key recovery.key";
 
-/// Runs a command. If it fails, runs the commands of its advice, up to a restore.
-fn follow_advice(sandbox: &Sandbox, command: &str, history: &mut Vec<String>) {
+/// Runs a command. If it fails, runs the commands of its advice, up to a restore. The advice of a step that fails
+/// replaces the remaining steps. Returns whether the command itself has succeeded.
+fn follow_advice(sandbox: &Sandbox, command: &str, history: &mut Vec<String>) -> bool {
     assert!(history.len() < 20, "a circle: {history:#?}");
-    let run = sandbox.run(command);
+    // A person would type the passphrase of a partial backup.
+    let passphrase =
+        if command.contains("intact.") { "STRONGROOM_BACKUP_PASSPHRASE='a long passphrase' " } else { "" };
+    let run = sandbox.run(&format!("{passphrase}{command}"));
     history.extend([command.to_owned(), run.stderr.clone()]);
     assert!(!run.stderr.contains("another backup"), "{history:#?}");
     if run.succeeded {
-        return;
+        return true;
     }
     let advice = run.stderr.rsplit("What to do: ").next().expect("a part");
     let steps: Vec<_> = advice.split('`').skip(1).step_by(2).collect();
     assert!(!steps.is_empty(), "no advice: {history:#?}");
     let last = steps.iter().position(|step| step.contains("backup restore")).unwrap_or(0);
     for step in &steps[..=last] {
-        follow_advice(sandbox, &step.replace("strongroom backup restore FILE", RESTORE), history);
+        if !follow_advice(sandbox, &step.replace("strongroom backup restore FILE", RESTORE), history) {
+            break;
+        }
     }
+    false
 }
 
 #[test]
