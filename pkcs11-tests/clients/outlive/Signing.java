@@ -17,6 +17,7 @@ import java.util.concurrent.atomic.LongAdder;
 import javax.crypto.Cipher;
 import javax.crypto.KeyGenerator;
 import javax.crypto.SecretKey;
+import javax.security.auth.login.LoginException;
 
 /**
  * Signs with keys of the token, two threads for each, until a file appears: Signing CONFIG PIN FILE ALIAS… A token that
@@ -63,8 +64,8 @@ public final class Signing {
         for (boolean first = true;; first = false) {
             try {
                 return Check.store(provider, pin);
-            } catch (KeyStoreException absent) {
-                if (Files.exists(enough)) {
+            } catch (KeyStoreException | IOException absent) {
+                if (Files.exists(enough) || !isAbsence(absent)) {
                     throw absent;
                 }
                 if (first) {
@@ -73,6 +74,12 @@ public final class Signing {
                 Thread.sleep(100);
             }
         }
+    }
+
+    /** SunPKCS11's polling thread registers the key store just before it records the token, and a login can fall between. */
+    private static boolean isAbsence(Exception error) {
+        return error instanceof KeyStoreException
+                || error.getCause() instanceof LoginException cause && "No token present".equals(cause.getMessage());
     }
 
     private static void sign(KeyStore token, String alias, Path enough) {
