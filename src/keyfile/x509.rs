@@ -4,7 +4,7 @@
 use der::asn1::{Any, BitString};
 use der::{Decode, Encode, Sequence};
 use strongroom_base::error::Error;
-use strongroom_crypto::random;
+use strongroom_crypto::{Hash, random};
 use strongroom_model::x509::names::format_rfc4514;
 use strongroom_model::x509::{Certificate, CertificateHead, may_be_ca};
 use x509_cert::certificate::Version;
@@ -86,13 +86,43 @@ impl SignedStructure {
 }
 
 /// Returns whether the certificate `new` is a renewal that may replace `old`. Both have the same key and subject.
-///
-/// An end-entity certificate can always be replaced. A CA certificate can be replaced only by a CA certificate from the
-/// same issuer. With different issuers, one is a cross-certificate or a trusted root, and both are still needed.
 pub fn can_replace_certificate(old: &[u8], new: &[u8]) -> bool {
-    !may_be_ca(old)
-        || (Certificate::parse_prefix(new).is_some_and(|new| new.is_ca())
-            && format_issuer(old) == format_issuer(new))
+    CertificateRole::of(old).can_be_replaced_by(&CertificateRole::of(new))
+}
+
+/// What decides which renewals replace a certificate. Its size does not depend on the certificate's.
+pub enum CertificateRole {
+    EndEntity,
+    /// The certificate is a CA's if `is_certain`, and otherwise too malformed to tell.
+    Authority {
+        is_certain: bool,
+        issuer_hash: Option<Vec<u8>>,
+    },
+}
+
+impl CertificateRole {
+    pub fn of(der: &[u8]) -> CertificateRole {
+        if !may_be_ca(der) {
+            return CertificateRole::EndEntity;
+        }
+        CertificateRole::Authority {
+            is_certain: Certificate::parse_prefix(der).is_some_and(|parsed| parsed.is_ca()),
+            issuer_hash: format_issuer(der).map(|issuer| Hash::Sha256.digest(issuer.as_bytes()).to_vec()),
+        }
+    }
+
+    /// An end-entity certificate can always be replaced. A CA certificate can be replaced only by a CA certificate from the
+    /// same issuer. With different issuers, one is a cross-certificate or a trusted root, and both are still needed.
+    pub fn can_be_replaced_by(&self, renewal: &CertificateRole) -> bool {
+        match (self, renewal) {
+            (CertificateRole::EndEntity, _) => true,
+            (_, CertificateRole::EndEntity) => false,
+            (
+                CertificateRole::Authority { issuer_hash: old, .. },
+                CertificateRole::Authority { is_certain, issuer_hash: new },
+            ) => *is_certain && old == new,
+        }
+    }
 }
 
 /// Returns a DER certificate's issuer as RFC 4514 text, or `None` if it is malformed. Issuers are compared as text,

@@ -7,12 +7,12 @@ use cryptoki_sys::*;
 use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::Result;
 use strongroom_crypto::Hash;
-use strongroom_keyfile::x509::can_replace_certificate;
+use strongroom_keyfile::x509::CertificateRole;
 use strongroom_model::Id;
 use strongroom_model::object::validity::end_of_day;
 use strongroom_model::object::{Object, Value, version};
+use strongroom_model::x509::CertificateHead;
 use strongroom_model::x509::names::format_rfc4514;
-use strongroom_model::x509::{CertificateHead, may_be_ca};
 use strongroom_token::inventory::{InventoryEvent, InventoryFeed, ObjectClass};
 use strongroom_token::{Token, UserInfo};
 
@@ -159,8 +159,7 @@ struct TrackedCertificate {
     identity: (ShortHash, ShortHash),
     start: u64,
     end: u64,
-    /// The DER of a CA's certificate. Any renewal replaces another certificate, so for those it is empty.
-    ca_der: Box<[u8]>,
+    role: CertificateRole,
 }
 
 #[derive(Default)]
@@ -181,8 +180,7 @@ impl Certificates {
             head.validity_period().unwrap_or_default().map(|time| time.try_into().unwrap_or_default());
         let identity =
             (fingerprint(&head.public_key_info()), fingerprint(format_rfc4514(head.subject).as_bytes()));
-        let ca_der = if may_be_ca(der) { der.into() } else { Box::default() };
-        self.by_id.insert(id, TrackedCertificate { identity, start, end, ca_der });
+        self.by_id.insert(id, TrackedCertificate { identity, start, end, role: CertificateRole::of(der) });
         self.by_end.insert((end, id));
         self.by_identity.insert((identity, end, id));
     }
@@ -219,6 +217,6 @@ impl Certificates {
         let later = (identity, now.max(old.end + 1), Id::NONE)..=(identity, u64::MAX, LAST_ID);
         let mut renewals = self.by_identity.range(later).filter_map(|(.., id)| self.by_id.get(id));
         self.retired_keys.range((key, Id::NONE)..=(key, LAST_ID)).next().is_some()
-            || renewals.any(|new| new.start <= now && can_replace_certificate(&old.ca_der, &new.ca_der))
+            || renewals.any(|new| new.start <= now && old.role.can_be_replaced_by(&new.role))
     }
 }
