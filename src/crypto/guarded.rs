@@ -12,11 +12,11 @@
 pub(crate) mod argon2_memory;
 pub mod heap;
 
+use heap::quota::{self, QuotaOwner, UNMETERED};
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ptr::{NonNull, null_mut};
 use std::sync::{Mutex, MutexGuard};
 use strongroom_base::lock::locked;
-use zeroize::Zeroize;
 
 const MIN_BLOCK_SIZE: usize = 32;
 const MAX_POOLED_SIZE: usize = 4096;
@@ -38,6 +38,8 @@ pub struct Block {
     start: NonNull<u8>,
     capacity: usize,
     origin: BlockSource,
+    /// The account that the block is charged to. The heap charges its own blocks.
+    owner: QuotaOwner,
 }
 
 // SAFETY: a block exclusively owns its memory, like a `Box<[u8]>`.
@@ -118,13 +120,18 @@ impl Block {
     /// Allocates a zeroed block of at least `size` bytes.
     pub fn new(size: usize) -> Block {
         if size == 0 {
-            return Block { start: NonNull::dangling(), capacity: 0, origin: BlockSource::Nothing };
+            return Block {
+                start: NonNull::dangling(),
+                capacity: 0,
+                origin: BlockSource::Nothing,
+                owner: UNMETERED,
+            };
         }
         if size > MAX_POOLED_SIZE {
             let capacity = size.next_multiple_of(MAX_POOLED_SIZE);
             let Some(start) = map_locked_pages(capacity) else { return Block::on_heap(size) };
             locked(&ARENA).add(start, capacity);
-            return Block { start, capacity, origin: BlockSource::Mapping };
+            return Block { start, capacity, origin: BlockSource::Mapping, owner: quota::charge(capacity) };
         }
         let (class, capacity) = size_class(size);
         let mut arena = locked(&ARENA);
@@ -135,7 +142,9 @@ impl Block {
                 .extend((0..CHUNK_SIZE).step_by(capacity).map(|offset| chunk.as_ptr() as usize + offset));
         }
         match arena.free[class].pop().and_then(|address| NonNull::new(address as *mut u8)) {
-            Some(start) => Block { start, capacity, origin: BlockSource::Chunk },
+            Some(start) => {
+                Block { start, capacity, origin: BlockSource::Chunk, owner: quota::charge(capacity) }
+            }
             None => Block::on_heap(size),
         }
     }
@@ -144,7 +153,7 @@ impl Block {
         let layout = Self::layout(size);
         // SAFETY: the size is not zero.
         match NonNull::new(unsafe { alloc_zeroed(layout) }) {
-            Some(start) => Block { start, capacity: size, origin: BlockSource::Heap },
+            Some(start) => Block { start, capacity: size, origin: BlockSource::Heap, owner: UNMETERED },
             None => handle_alloc_error(layout),
         }
     }
@@ -171,7 +180,9 @@ impl Block {
 impl Drop for Block {
     fn drop(&mut self) {
         let capacity = self.capacity;
-        self.bytes_mut(capacity).zeroize();
+        // SAFETY: the block has `capacity` bytes, or none and a dangling start.
+        unsafe { heap::wipe(self.start.as_ptr(), capacity) };
+        quota::credit(self.owner, capacity);
         match self.origin {
             BlockSource::Nothing => {}
             BlockSource::Chunk => {

@@ -48,6 +48,8 @@ pub mod heap {
         }
     }
 
+    pub use check_allocation as check_large_allocation;
+
     /// Returns `HostMemory` if `length` bytes cannot be allocated.
     pub fn check_allocation(length: usize) -> Result<()> {
         let layout = Layout::array::<u8>(length.max(1)).map_err(|_| Error::HostMemory)?;

@@ -52,12 +52,10 @@ impl From<&[u8]> for Secret {
     }
 }
 
-/// Takes the bytes over and wipes the vector they came in.
+/// Takes the bytes over. The heap wipes the vector that they came in.
 impl From<Vec<u8>> for Secret {
-    fn from(mut bytes: Vec<u8>) -> Self {
-        let secret = Self::from(&bytes[..]);
-        bytes.zeroize();
-        secret
+    fn from(bytes: Vec<u8>) -> Self {
+        Self::from(&bytes[..])
     }
 }
 

@@ -62,6 +62,7 @@ early_c_functions! {
         }
         Library::finalize()?;
         remote::finalize();
+        strongroom_crypto::guarded::heap::spare_blocks::release();
         Ok(())
     }
 }

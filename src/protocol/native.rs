@@ -103,6 +103,9 @@ pub struct Request<'a> {
     pub prefetch: Option<Vec<u64>>,
 }
 
+/// The typical size of a message without its data: name, arguments and region headers.
+const MESSAGE_OVERHEAD: usize = 256;
+
 /// A buffer of consecutive outgoing messages. Strongroom's global allocator zeroizes the buffer when it is freed.
 #[derive(Default)]
 pub struct MessageWriter {
@@ -114,8 +117,6 @@ pub struct MessageWriter {
 impl MessageWriter {
     /// Reserves capacity for messages that carry `memory` bytes of data. Returns `HostMemory` if that fails.
     pub fn reserve(&mut self, memory: usize, check_allocation: AllocationCheck) -> Result<()> {
-        /// The typical size of a request without its data: name, arguments and region headers.
-        const REQUEST_OVERHEAD: usize = 256;
         /// The maximum data length of one message, in bytes. It keeps the whole message's length within the 32-bit
         /// length prefix.
         const MAX_DATA_LENGTH: usize = u32::MAX as usize / 2;
@@ -125,7 +126,12 @@ impl MessageWriter {
         if memory > MAX_RETAINED_BUFFER_SIZE {
             check_allocation(memory)?;
         }
-        self.bytes.try_reserve(memory.saturating_add(REQUEST_OVERHEAD)).map_err(|_| Error::HostMemory)
+        self.bytes.try_reserve(memory.saturating_add(MESSAGE_OVERHEAD)).map_err(|_| Error::HostMemory)
+    }
+
+    /// Like [`MessageWriter::reserve`], for memory that is small or was reserved before.
+    pub fn grow(&mut self, memory: usize) {
+        self.bytes.reserve(memory + MESSAGE_OVERHEAD / 2);
     }
 
     /// Overwrites the first argument of every request, normally with the current server-side session handle.
@@ -180,11 +186,12 @@ impl MessageWriter {
 
     /// Zeroizes and removes all messages. A small buffer is kept for reuse.
     pub fn clear(&mut self) {
-        self.bytes.fill(0);
-        self.bytes.clear();
         if self.bytes.capacity() > MAX_RETAINED_BUFFER_SIZE {
+            // The allocator wipes it.
             self.bytes = Vec::new();
         }
+        self.bytes.fill(0);
+        self.bytes.clear();
     }
 
     pub fn word(&mut self, word: u64) {

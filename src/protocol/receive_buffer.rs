@@ -1,7 +1,7 @@
 //! The receive buffer of a connection, for any protocol. Messages that arrive together are read in one system call.
 //!
-//! The peer is untrusted. The buffer grows only as data arrives, not to the length that the peer announces, and running
-//! out of memory for a message does not abort the process.
+//! The peer is untrusted. The buffer grows to at most twice what the peer has really sent in one message, not to the length
+//! that it announces, and running out of memory for a message does not abort the process.
 
 use std::io::{self, ErrorKind, Read};
 use strongroom_base::AllocationCheck;
@@ -17,11 +17,13 @@ pub struct ReceiveBuffer {
     /// The offset in `buffer` of the first byte that has not been consumed yet.
     begin: usize,
     end: usize,
+    /// The length that the buffer had before it was last shrunk. The peer has really sent that much.
+    former_length: usize,
 }
 
 impl ReceiveBuffer {
     pub fn new(check_allocation: AllocationCheck) -> ReceiveBuffer {
-        ReceiveBuffer { check_allocation, buffer: Vec::new(), begin: 0, end: 0 }
+        ReceiveBuffer { check_allocation, buffer: Vec::new(), begin: 0, end: 0, former_length: 0 }
     }
 
     /// The bytes that have been received but not consumed yet.
@@ -94,10 +96,14 @@ impl ReceiveBuffer {
 
     /// Zeroizes the consumed messages, which may contain a PIN or a key, and shrinks a large buffer.
     pub fn wipe_consumed(&mut self) {
-        self.compact();
-        if self.buffer.len() > MAX_RETAINED_BUFFER_SIZE && self.end <= DEFAULT_BUFFER_SIZE {
-            self.buffer.truncate(DEFAULT_BUFFER_SIZE);
-            self.buffer.shrink_to_fit();
+        if self.buffer.len() > MAX_RETAINED_BUFFER_SIZE && self.buffered().len() <= DEFAULT_BUFFER_SIZE {
+            // The allocator wipes the large buffer.
+            let mut rest = self.buffered().to_vec();
+            (self.former_length, self.begin, self.end) = (self.buffer.len(), 0, rest.len());
+            rest.resize(DEFAULT_BUFFER_SIZE, 0);
+            self.buffer = rest;
+        } else {
+            self.compact();
         }
     }
 
@@ -108,13 +114,13 @@ impl ReceiveBuffer {
         (self.begin, self.end) = (0, rest);
     }
 
-    /// Frees space by compacting the buffer, or else grows it to at most twice its size.
+    /// Frees space by compacting the buffer, or else grows it to at most twice the size that it has or had.
     fn compact_or_grow(&mut self, wanted: usize) -> io::Result<()> {
         if self.begin > 0 {
             self.compact();
             return Ok(());
         }
-        let length = wanted.min(2 * self.buffer.len()).max(DEFAULT_BUFFER_SIZE);
+        let length = wanted.min(2 * self.buffer.len().max(self.former_length)).max(DEFAULT_BUFFER_SIZE);
         let more = length - self.buffer.len();
         (self.check_allocation)(length).map_err(|_| ErrorKind::OutOfMemory)?;
         self.buffer.try_reserve_exact(more).map_err(|_| ErrorKind::OutOfMemory)?;

@@ -98,6 +98,7 @@ impl Drop for CallPermit<'_> {
 pub(crate) fn limit_memory(mib: u32) {
     let all = (mib as usize) << 20;
     quota::enable(all / 4 * 3, all);
+    strongroom_crypto::guarded::heap::limit_free_memory_of_malloc();
 }
 
 /// Half of the memory that this host or container has, in MiB.

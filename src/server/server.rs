@@ -35,6 +35,7 @@ use strongroom_base::error::{Cause, Error, Result};
 use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::{Socket, Stream};
 use strongroom_crypto::cancellation;
+use strongroom_crypto::guarded::heap;
 use strongroom_model::config::{Config, ServiceConfig};
 use strongroom_pkcs11::intercept_calls;
 use strongroom_protocol::admin::ADMIN_PROTOCOL_BYTE;
@@ -117,6 +118,7 @@ impl Server {
             administration,
         };
         let server: &'static Server = Box::leak(Box::new(server));
+        std::thread::spawn(|| heap::spare_blocks::release_when_idle());
         if let Some(listen) = server.config.listen {
             std::thread::spawn(move || server.watch_directories(listen, server.config.advertise.as_ref()));
             std::thread::spawn(move || server.watch_revocations());

@@ -6,7 +6,8 @@
 //!
 //! dlmalloc manages the blocks, in arenas with a lock each. A thread picks its preferred arena by its stack address, so
 //! threads rarely contend and need no cleanup on exit. A block's arena is found by its address: segments are aligned to
-//! their size and begin with the arena's index. Large blocks get a separate mapping. Unlike `Secret`, the heap is not
+//! their size and begin with the arena's index. Large blocks get a separate mapping, of which a few are kept
+//! for reuse (`spare_blocks`). Unlike `Secret`, the heap is not
 //! locked into memory, because the limit on locked memory may be too low.
 //!
 //! Rust aborts when an allocation fails. To prevent this, the heap keeps an emergency reserve of address space. A call
@@ -17,6 +18,7 @@
 //! Nothing here may allocate, log, panic or take another lock.
 
 pub mod quota;
+pub mod spare_blocks;
 #[cfg(test)]
 mod tests;
 
@@ -166,7 +168,17 @@ fn map_pages_or_use_reserve(length: usize) -> *mut u8 {
     try_map_pages(length)
 }
 
+/// Maps pages without the emergency reserve. The blocks that are kept for reuse never make that fail.
 fn try_map_pages(length: usize) -> *mut u8 {
+    let start = map_pages(length);
+    if !start.is_null() {
+        return start;
+    }
+    spare_blocks::release();
+    map_pages(length)
+}
+
+fn map_pages(length: usize) -> *mut u8 {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
     // SAFETY: the kernel chooses the address of the anonymous mapping, and `madvise` affects only that mapping.
     unsafe {
@@ -216,6 +228,12 @@ fn make_reserve() -> bool {
     true
 }
 
+/// Like [`check_allocation`], but leaves a small length to the check at the start of each call.
+#[inline]
+pub fn check_large_allocation(length: usize) -> Result<()> {
+    if length > MAX_ARENA_BLOCK { check_allocation(length) } else { Ok(()) }
+}
+
 /// Returns `HostMemory` if `length` bytes cannot be allocated now. A large size is tested with `mmap` directly, because
 /// `malloc` may succeed from its free lists even when the address space is exhausted.
 pub fn check_allocation(length: usize) -> Result<()> {
@@ -223,12 +241,14 @@ pub fn check_allocation(length: usize) -> Result<()> {
         return Err(Error::HostMemory);
     }
     if length > MAX_ARENA_BLOCK {
-        let start = try_map_pages(length);
+        let length =
+            spare_blocks::mapping_length(length.saturating_add(TAG_SIZE)).ok_or(Error::HostMemory)?;
+        let start = spare_blocks::take(length).unwrap_or_else(|| try_map_pages(length));
         if start.is_null() {
             return Err(Error::HostMemory);
         }
-        // SAFETY: the mapping was created just above with this length, and nothing uses it.
-        unsafe { libc::munmap(start.cast(), length) };
+        // SAFETY: the mapping has this length, and nothing has written to it.
+        unsafe { Heap::give_up_mapping(start, length, 0) };
         return Ok(());
     }
     let mut probe = Vec::<u8>::new();
@@ -281,7 +301,7 @@ fn map_aligned(length: usize) -> *mut u8 {
 }
 
 /// Zeroes memory that is about to be free.
-unsafe fn wipe(start: *mut u8, size: usize) {
+pub(super) unsafe fn wipe(start: *mut u8, size: usize) {
     // SAFETY: the caller owns `size` bytes at `start`.
     unsafe { start.write_bytes(0, size) }
     // `black_box` keeps the compiler from optimising away the zeroing.
@@ -319,8 +339,8 @@ impl Heap {
     #[cold]
     #[inline(never)]
     fn alloc_large(size: usize) -> *mut u8 {
-        let Some(length) = size.checked_next_multiple_of(PAGE_SIZE) else { return null_mut() };
-        let start = map_pages_or_use_reserve(length);
+        let Some(length) = spare_blocks::mapping_length(size) else { return null_mut() };
+        let start = spare_blocks::take(length).unwrap_or_else(|| map_pages_or_use_reserve(length));
         if !start.is_null() {
             return start;
         }
@@ -335,16 +355,30 @@ impl Heap {
     #[cold]
     #[inline(never)]
     unsafe fn free_large(start: *mut u8, size: usize) {
-        // SAFETY: a block from `alloc_large`, freed once. The kernel wipes unmapped pages. If munmap fails, as it can
-        // in the middle of a mapping, they are wiped here and leaked.
+        // SAFETY: a block from `alloc_large`, freed once.
         unsafe {
             if start.addr().is_multiple_of(PAGE_SIZE) {
-                if libc::munmap(start.cast(), size.next_multiple_of(PAGE_SIZE)) != 0 {
-                    wipe(start, size);
-                }
+                Heap::give_up_mapping(start, spare_blocks::mapping_length(size).unwrap_or(size), size);
             } else if let Some(layout) = fallback_layout(size) {
                 wipe(start, size);
                 System.dealloc(start.sub(FALLBACK_OFFSET), layout);
+            }
+        }
+    }
+
+    /// Wipes a mapping, and keeps or unmaps it.
+    ///
+    /// # Safety
+    /// The caller owns `length` mapped bytes at `start`, which are zero after the first `used`.
+    unsafe fn give_up_mapping(start: *mut u8, length: usize, used: usize) {
+        // SAFETY: guaranteed by the caller. The kernel wipes unmapped pages. If munmap fails, as it can in the middle of a
+        // mapping, they are wiped here and leaked.
+        unsafe {
+            if length <= spare_blocks::MAX_LENGTH {
+                wipe(start, used);
+                spare_blocks::keep(start, length);
+            } else if libc::munmap(start.cast(), length) != 0 {
+                wipe(start, used);
             }
         }
     }
@@ -414,8 +448,8 @@ unsafe impl GlobalAlloc for Heap {
     }
 
     unsafe fn realloc(&self, start: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        let large =
-            layout.size() > MAX_ARENA_BLOCK && size > MAX_ARENA_BLOCK && layout.align() <= FALLBACK_OFFSET;
+        // Moving the pages of a smaller block would leave none of its length for reuse.
+        let large = layout.size().min(size) > spare_blocks::MAX_LENGTH && layout.align() <= FALLBACK_OFFSET;
         // SAFETY: the caller guarantees that the new size is valid for this alignment.
         unsafe {
             if large && start.addr().is_multiple_of(PAGE_SIZE) {
@@ -438,9 +472,21 @@ unsafe impl GlobalAlloc for Heap {
     }
 }
 
+/// Limits the free memory that glibc's `malloc` keeps. SQLite uses it, and a large record leaves tens of MiB in the arena of
+/// each thread that has handled it. This affects the whole process, so the library never calls it.
+pub fn limit_free_memory_of_malloc() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the calls only set parameters.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 256 << 10);
+    }
+}
+
 /// Returns unused memory to the system, like `malloc_trim`. On its own, dlmalloc returns only segments that are
 /// completely free, and looks for them only now and then.
 pub fn release_free_memory() {
+    spare_blocks::release();
     for arena in &ALL_ARENAS {
         let mut arena = arena.lock();
         // SAFETY: only memory that holds no block is released.

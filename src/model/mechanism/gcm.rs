@@ -8,7 +8,6 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::aes::GcmStream;
 use strongroom_crypto::{Direction, Hash, Secret};
 use subtle::ConstantTimeEq;
-use zeroize::Zeroizing;
 
 /// Returns the length of the output for a whole message of `input` bytes. `tag_length` is in bytes too.
 #[inline(always)]
@@ -132,7 +131,7 @@ struct GcmDecryption {
     iv: Iv,
     aad: Vec<u8>,
     tag_length: usize,
-    parts: Zeroizing<Vec<u8>>,
+    parts: Vec<u8>,
     two_pass: Option<Box<TwoPassDecryption>>,
 }
 
@@ -259,7 +258,7 @@ pub(super) fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result
             is_started: false,
         }),
         Direction::Decrypt => {
-            Box::new(GcmDecryption { key, iv, aad, tag_length, parts: Zeroizing::default(), two_pass: None })
+            Box::new(GcmDecryption { key, iv, aad, tag_length, parts: Vec::new(), two_pass: None })
         }
     })
 }

@@ -7,10 +7,10 @@
 use super::{GcmEncryption, Params};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
+use strongroom_crypto::guarded::heap;
 use strongroom_crypto::hash::{Hash, HashContext};
 use strongroom_crypto::resumable::Resumable;
 use subtle::ConstantTimeEq;
-use zeroize::Zeroizing;
 
 /// A running encryption, decryption, digest or signing operation.
 pub trait Transform: Send {
@@ -113,11 +113,15 @@ impl<F: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for StreamMode<F
 /// The maximum number of bytes buffered for a mechanism that needs its input in one piece.
 const MAX_BUFFERED_INPUT: usize = 1 << 30;
 
-pub(super) fn buffer_input(parts: &mut Zeroizing<Vec<u8>>, more: &[u8]) -> Result<()> {
+pub(super) fn buffer_input(parts: &mut Vec<u8>, more: &[u8]) -> Result<()> {
     if parts.len() + more.len() > MAX_BUFFERED_INPUT {
         return Err(Error::DataLenRange);
     }
-    parts.try_reserve(more.len()).map_err(|_| Error::HostMemory)?;
+    if parts.len() + more.len() > parts.capacity() {
+        let capacity = (parts.len() + more.len()).max(2 * parts.capacity());
+        heap::check_large_allocation(capacity)?;
+        parts.try_reserve_exact(capacity - parts.len()).map_err(|_| Error::HostMemory)?;
+    }
     parts.extend_from_slice(more);
     Ok(())
 }
@@ -127,7 +131,7 @@ pub(super) fn buffer_input(parts: &mut Zeroizing<Vec<u8>>, more: &[u8]) -> Resul
 pub(crate) struct BufferedTransform<L, W> {
     length: L,
     f: W,
-    parts: Zeroizing<Vec<u8>>,
+    parts: Vec<u8>,
     padding: usize,
 }
 
@@ -135,7 +139,7 @@ impl<L: Fn(usize) -> usize + Send, W: FnMut(&[u8], &mut [u8]) -> Result<usize> +
     BufferedTransform<L, W>
 {
     pub(crate) fn new(length: L, f: W) -> Self {
-        Self { length, f, parts: Zeroizing::default(), padding: 0 }
+        Self { length, f, parts: Vec::new(), padding: 0 }
     }
 
     /// Like `new`, but for a function `f` that removes padding, so that its output may be up to `padding` bytes shorter
@@ -171,12 +175,12 @@ impl<L: Fn(usize) -> usize + Send, W: FnMut(&[u8], &mut [u8]) -> Result<usize> +
 /// A verifier that buffers multi-part input, for algorithms that need the whole message at once.
 pub(crate) struct BufferedVerifier<W> {
     f: W,
-    parts: Zeroizing<Vec<u8>>,
+    parts: Vec<u8>,
 }
 
 impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> BufferedVerifier<W> {
     pub(crate) fn new(f: W) -> Self {
-        Self { f, parts: Zeroizing::default() }
+        Self { f, parts: Vec::new() }
     }
 }
 

@@ -11,6 +11,9 @@ use strongroom_crypto::guarded::heap;
 use strongroom_protocol::function::Function;
 use strongroom_protocol::native::{MemoryRegion, MessageWriter, Request};
 
+/// A response of up to this many bytes needs no reservation before its call, because the heap's emergency reserve covers it.
+const MAX_UNRESERVED_RESPONSE: usize = 4 << 20;
+
 /// A region of the client's memory at `address`. Its copy starts at offset `start` in the shared buffer.
 struct CopiedRegion {
     address: u64,
@@ -114,13 +117,19 @@ pub struct ServedCall {
 /// `HostMemory`, without running the function, if there is no memory for the copies or the response.
 pub fn reply(function: Function, request: &Request<'_>, reply: &mut MessageWriter) -> Result<ServedCall> {
     let space = ClientMemory::new(&request.memory)?;
-    let results = request.memory.iter().filter(|one| one.content.is_none());
-    reply.reserve(results.map(|one| one.length).sum(), heap::check_allocation)?;
+    let capacity = request.memory.iter().filter(|one| one.content.is_none()).map(|one| one.length).sum();
+    // Programs often pass a far larger buffer than they need, and reserved memory must be wiped even if it was not used.
+    if capacity > MAX_UNRESERVED_RESPONSE {
+        reply.reserve(capacity, heap::check_allocation)?;
+    } else {
+        heap::check_large_allocation(capacity)?;
+    }
     CLIENT_MEMORY.with_borrow_mut(|current| **current = Some(space));
     // SAFETY: this thread's `CLIENT_MEMORY` was set above, so pointer arguments resolve to its copies.
     let call = || unsafe { by_name::call(function, &request.words) }.unwrap_or(CKR_FUNCTION_NOT_SUPPORTED);
     let (code, error) = crate::call_with_error(call);
     let space = CLIENT_MEMORY.with_borrow_mut(|space| space.take()).unwrap_or_default();
+    reply.grow(space.written.iter().map(|(_, _, length)| length).sum());
     reply.word(code);
     reply.count(space.written.len());
     for (address, start, length) in &space.written {

@@ -45,6 +45,11 @@ pub fn enable(each: usize, all: usize) {
     ENABLED.store(true, Relaxed);
 }
 
+/// Returns whether this process has quotas, as only a service does.
+pub fn is_enabled() -> bool {
+    ENABLED.load(Relaxed)
+}
+
 /// Charges this thread's future allocations to `owner`. Returns the previous owner.
 pub fn set_thread_owner(owner: QuotaOwner) -> QuotaOwner {
     let (before, pending) = THREAD_USAGE.replace((owner, 0));
@@ -81,6 +86,11 @@ pub fn is_half_unused() -> bool {
     can_allocate(PER_OWNER_LIMIT.load(Relaxed).unsigned_abs() / 2)
 }
 
+/// Returns how many bytes remain for the other accounts when one uses its whole quota, if there are quotas.
+pub fn bytes_left_by_any_account() -> Option<usize> {
+    ENABLED.load(Relaxed).then(|| TOTAL_LIMIT.load(Relaxed).abs_diff(PER_OWNER_LIMIT.load(Relaxed)))
+}
+
 /// Adds `bytes`, which may be negative, to the memory usage of all accounts together, without charging any one account.
 pub fn add_to_total(bytes: isize) {
     USED[0].fetch_add(bytes, Relaxed);
@@ -108,19 +118,33 @@ fn record_usage(owner: QuotaOwner, bytes: isize) {
     }
 }
 
+/// Charges a new block to this thread's owner, and returns that owner.
+#[inline]
+pub(crate) fn charge(size: usize) -> QuotaOwner {
+    if !ENABLED.load(Relaxed) {
+        return UNMETERED;
+    }
+    let (owner, _) = THREAD_USAGE.get();
+    record_usage(owner, size as isize);
+    owner
+}
+
+/// Credits a freed block to the owner that [`charge`] has returned.
+#[inline]
+pub(crate) fn credit(owner: QuotaOwner, size: usize) {
+    if owner != UNMETERED {
+        record_usage(owner, -(size as isize));
+    }
+}
+
 /// Tags a new block with this thread's owner, and charges it to that owner.
 ///
 /// # Safety
 /// The block has `size` bytes, followed by space for the tag.
 #[inline]
 pub(crate) unsafe fn tag_block(start: *mut u8, size: usize) {
-    let mut owner = UNMETERED;
-    if ENABLED.load(Relaxed) {
-        (owner, _) = THREAD_USAGE.get();
-        record_usage(owner, size as isize);
-    }
     // SAFETY: guaranteed by the caller.
-    unsafe { start.add(size).cast::<QuotaOwner>().write_unaligned(owner) };
+    unsafe { start.add(size).cast::<QuotaOwner>().write_unaligned(charge(size)) };
 }
 
 /// Credits a freed block to the owner in its tag.
@@ -131,9 +155,6 @@ pub(crate) unsafe fn tag_block(start: *mut u8, size: usize) {
 pub(crate) unsafe fn untag_block(start: *mut u8, size: usize) {
     if ENABLED.load(Relaxed) {
         // SAFETY: guaranteed by the caller.
-        let owner = unsafe { start.add(size).cast::<QuotaOwner>().read_unaligned() };
-        if owner != UNMETERED {
-            record_usage(owner, -(size as isize));
-        }
+        credit(unsafe { start.add(size).cast::<QuotaOwner>().read_unaligned() }, size);
     }
 }

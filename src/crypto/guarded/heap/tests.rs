@@ -97,6 +97,48 @@ fn freed_memory_is_wiped() {
 }
 
 #[test]
+fn a_large_block_is_wiped_and_used_again() {
+    run_in_child(|| {
+        [MAX_ARENA_BLOCK + 1, 300_000, 1 << 20, spare_blocks::MAX_LENGTH - TAG_SIZE].into_iter().all(|size| {
+            spare_blocks::release();
+            let first = alloc_filled(size, 0xe7);
+            free(first, size);
+            // SAFETY: the layout is not empty.
+            let second = unsafe { Heap.alloc(layout(size)) };
+            // A fresh mapping could have the same address, but none of its pages would be resident.
+            let mut pages = [0; 1];
+            // SAFETY: the block begins with a mapped page, and the vector has one entry.
+            let is_resident =
+                unsafe { libc::mincore(second.cast(), 1, pages.as_mut_ptr()) } == 0 && pages[0] & 1 == 1;
+            second == first && is_resident && is_filled_with(second, size, 0)
+        })
+    });
+}
+
+#[test]
+fn the_kept_blocks_are_bounded_and_can_be_released() {
+    run_in_child(|| {
+        spare_blocks::release();
+        let before = count_resident_bytes();
+        let blocks: Vec<_> = (0..100)
+            .map(|number| 70_000 + 30_000 * number)
+            .map(|size| (alloc_filled(size, 1), size))
+            .collect();
+        blocks.into_iter().for_each(|(start, size)| free(start, size));
+        let kept = count_resident_bytes().saturating_sub(before);
+        spare_blocks::release();
+        (4 << 20..18 << 20).contains(&kept) && count_resident_bytes().saturating_sub(before) < 2 << 20
+    });
+}
+
+/// Leaves out the pages of files, such as code that a forked child touches for the first time.
+fn count_resident_bytes() -> usize {
+    let text = std::fs::read_to_string("/proc/self/statm").unwrap();
+    let pages = |field| text.split(' ').nth(field).unwrap().parse::<usize>().unwrap();
+    (pages(1) - pages(2)) * PAGE_SIZE
+}
+
+#[test]
 fn realloc_preserves_contents() {
     let (mut size, mut start) = (1, alloc_filled(1, 7));
     for next in [10, 100, 5000, 50_000, 200_000, 900_000, 70_000, 60_000, 300, 290, 32, 33, 100_000, 5] {
@@ -197,10 +239,7 @@ fn falls_back_to_system_allocator_when_mmap_fails() {
 /// Memory that nothing uses any more goes back to the system.
 #[test]
 fn unused_segments_are_unmapped() {
-    let resident = || {
-        let text = std::fs::read_to_string("/proc/self/statm").unwrap();
-        text.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * PAGE_SIZE
-    };
+    let resident = count_resident_bytes;
     run_in_child(|| {
         let before = resident();
         let blocks: Vec<_> = (0..12_000).map(|_| alloc_filled(20_000, 1)).collect();
