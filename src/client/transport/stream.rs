@@ -123,6 +123,8 @@ impl Read for TimedSocket {
 
 impl Write for TimedSocket {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
+        #[cfg(unix)]
+        self.spin_reader.note_write(bytes.len());
         self.run_io(PollFlags::OUT, |wire| Ok(send(&*wire.socket, bytes, NO_SIGPIPE)?))
     }
 

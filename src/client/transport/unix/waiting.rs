@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 const SPIN_DURATION: Duration = Duration::from_micros(70);
 /// The maximum exponent of the busy-polling backoff. At this maximum, a thread busy-polls on only one read in 2^10.
 const MAX_SPIN_BACKOFF_EXPONENT: u32 = 10;
+/// The peer needs longer for a message of more bytes than a wake-up takes, so polling for its answer only wastes time.
+const MAX_MESSAGE_BEFORE_SPIN: usize = 8 << 10;
 
 /// Reads from a socket, and busy-polls before blocking as long as that has recently paid off on this connection.
 #[derive(Default)]
@@ -41,6 +43,14 @@ impl SpinReader {
             self.record_spin(false);
         }
         Ok(recv(&socket, to, RecvFlags::empty())?.0)
+    }
+
+    /// Makes the next read block at once if a message of `length` bytes is large.
+    #[inline]
+    pub(crate) fn note_write(&mut self, length: usize) {
+        if length > MAX_MESSAGE_BEFORE_SPIN {
+            self.reads_to_skip = self.reads_to_skip.max(1);
+        }
     }
 
     fn should_spin(&mut self) -> bool {
@@ -81,6 +91,15 @@ mod tests {
         assert_eq!(spins(100, true), 100);
         assert!(spins(10_000, false) < 20);
         assert!(spins(10_000, true) > 8000, "it pays again");
+    }
+
+    #[test]
+    fn only_the_answer_to_a_large_message_is_not_polled_for() {
+        let mut reader = SpinReader::default();
+        reader.note_write(MAX_MESSAGE_BEFORE_SPIN);
+        assert!(reader.should_spin());
+        reader.note_write(MAX_MESSAGE_BEFORE_SPIN + 1);
+        assert_eq!([reader.should_spin(), reader.should_spin()], [false, true]);
     }
 
     #[test]
