@@ -32,6 +32,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::config;
 #[cfg(unix)]
 use strongroom_model::config::SlotConfig;
+use strongroom_model::generated_password;
 use strongroom_model::token::Role;
 #[cfg(unix)]
 use strongroom_token::MAX_PIN_LENGTH;
@@ -166,6 +167,22 @@ pub(crate) fn password_from_file(path: &Path) -> Result<Secret, Failure> {
             .hint("check that the file, or the secret mounted there, contains the password."));
     }
     Ok(password)
+}
+
+/// Takes the name off a line that `user change-password --generate` has written. Fails if it is not `user`, whose login would
+/// count as a wrong password.
+pub(crate) fn strip_generated_user(password: Secret, user: &str) -> Result<Secret, Failure> {
+    match generated_password::split_user(&password) {
+        None => Ok(password),
+        Some((named, generated)) if named == user.as_bytes() => Ok(Secret::from(generated)),
+        Some((named, _)) => {
+            let named = String::from_utf8_lossy(named);
+            Err(failure!(
+                "The password's line names {named}, and not {user}; it was neither tried nor stored."
+            )
+            .hint("specify that user, or correct the name in the line."))
+        }
+    }
 }
 
 fn read_password(path: &Path) -> Result<Secret, Failure> {
@@ -321,14 +338,11 @@ impl IdentityOptions {
             _ => (own(), "STRONGROOM_PASSWORD", "--password-file"),
         };
         if let Some(supplied) = supplied {
-            return supplied;
+            return strip_generated_user(supplied?, name);
         }
-        match secret_from_env(variable_name) {
-            Some(password) => Ok(password),
-            None => {
-                prompt_password(&format!("Password of {name}"), &format!("{variable_name}, or use {option}"))
-            }
-        }
+        let prompt =
+            || prompt_password(&format!("Password of {name}"), &format!("{variable_name}, or use {option}"));
+        strip_generated_user(secret_from_env(variable_name).map_or_else(prompt, Ok)?, name)
     }
 
     /// Returns the name of the environment variable that supplies the login password. Returns `None` if a command-line
@@ -398,20 +412,19 @@ impl IdentityOptions {
     pub(crate) fn read_activation_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
         // Read each password option at most once, because a file descriptor is empty after the first read.
         let supplied = self.read_officer_password_option().or_else(|| self.read_user_password_option());
-        supplied.unwrap_or_else(|| self.read_first_officer_password(slot))
+        let password = supplied.unwrap_or_else(|| self.read_first_officer_password(slot))?;
+        strip_generated_user(password, &slot.default_officer)
     }
 
     /// Reads the first officer's password for `strongroom init`. `--password-file` is not used, because in that command
     /// it holds the first crypto user's password.
     #[cfg(unix)]
     pub(crate) fn read_first_officer_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
-        if let Some(supplied) = self.read_officer_password_option() {
-            return supplied;
-        }
-        if let Some(password) = secret_from_env("STRONGROOM_OFFICER_PASSWORD") {
-            return Ok(password);
-        }
         let name = &slot.default_officer;
+        let of_variable = || secret_from_env("STRONGROOM_OFFICER_PASSWORD").map(Ok);
+        if let Some(supplied) = self.read_officer_password_option().or_else(of_variable) {
+            return strip_generated_user(supplied?, name);
+        }
         if crate::prompt::is_interactive() {
             print_stderr(format_args!(
                 "The token gets an administrator, the officer \"{name}\", who manages users, backups and the audit log, and \
@@ -437,10 +450,10 @@ impl IdentityOptions {
         own: bool,
     ) -> Result<Secret, Failure> {
         if let Some(path) = file {
-            return password_from_file(path);
+            return strip_generated_user(password_from_file(path)?, name);
         }
         if let Some(supplied) = self.read_user_password_option().filter(|_| !own) {
-            return supplied;
+            return strip_generated_user(supplied?, name);
         }
         let present = || {
             let password = secret_from_env("STRONGROOM_PASSWORD").filter(|_| !own)?;
@@ -450,6 +463,6 @@ impl IdentityOptions {
         let of_variable = secret_from_env("STRONGROOM_NEW_PASSWORD").or_else(present);
         let alternatives = "STRONGROOM_NEW_PASSWORD, or use --new-password-file";
         let prompt = || prompt_new_password(&format!("New password for {name}"), alternatives, lengths()?);
-        of_variable.map_or_else(prompt, Ok)
+        strip_generated_user(of_variable.map_or_else(prompt, Ok)?, name)
     }
 }

@@ -19,16 +19,21 @@ pub(crate) fn reject_protected_output_path(
     path: &Path,
     replaces_data: bool,
 ) -> Result<(), Failure> {
-    let is_output = |file: &Path| is_same_file(path, file);
-    if let Some((_, what)) =
-        list_protected_files(context, path)?.into_iter().find(|(file, _)| is_output(file))
-    {
-        return Err(failure!("{} is {what}, and was not overwritten.", path.display())
-            .hint("specify another file with --out."));
-    }
+    reject_protected_file(context, path)?;
     let named = context.line.input_files(if replaces_data { &DATA_ARGUMENTS } else { &[] });
     let inputs = named.chain((!replaces_data).then_some(Path::new("/dev/stdin")));
     if is_among(path, inputs) { Err(build_lost_input_error(path)) } else { Ok(()) }
+}
+
+/// Like [`reject_protected_output_path`], but an input of the command may be replaced.
+pub(crate) fn reject_protected_file(context: &mut Context, path: &Path) -> Result<(), Failure> {
+    match list_protected_files(context, path)?.into_iter().find(|(file, _)| is_same_file(path, file)) {
+        Some((_, what)) => {
+            Err(failure!("{} is {what}, and was not overwritten.", path.display())
+                .hint("specify another file."))
+        }
+        None => Ok(()),
+    }
 }
 
 pub(crate) fn build_lost_input_error(path: &Path) -> Failure {

@@ -3,7 +3,7 @@
 //! to open the clone.
 
 use crate::context::{Context, LocalLogin};
-use crate::identity::{password_from_file, pin_from_env, prompt_password};
+use crate::identity::{password_from_file, pin_from_env, prompt_password, strip_generated_user};
 use crate::output::{CommandResult, Failure, Output, failure};
 use crate::rights::format_rights;
 use serde_json::json;
@@ -82,6 +82,7 @@ impl ReplicationDestination {
                 &format!("{DESTINATION_PIN_VARIABLE}, or use --to-password-file"),
             )?,
         };
+        let password = strip_generated_user(password, &name)?;
         let status = SecondFactorStatus { user: user.id, key: user.second_factor };
         let password =
             context.options.identity.add_second_factor_from(|| Ok(Some(status)), &name, password)?;

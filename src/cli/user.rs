@@ -1,10 +1,13 @@
 //! `strongroom user`: manages the token's accounts.
 
+mod generated;
+
 use crate::approver::Signer;
 use crate::context::{Context, LoggedIn, Run};
 use crate::host::Logout;
-use crate::identity::{RoleName, derive_factor, password_from_file, prompt_password};
+use crate::identity::{RoleName, derive_factor, password_from_file, prompt_password, strip_generated_user};
 use crate::output::{CommandResult, Failure, Output, failure};
+use crate::protected_files::reject_protected_file;
 #[cfg(unix)]
 use crate::replicate;
 use crate::reset::ResetCommand;
@@ -159,6 +162,11 @@ pub(crate) struct PasswordChange {
     /// A file with the new password.
     #[arg(long, value_name = "FILE")]
     new_password_file: Option<PathBuf>,
+    /// Generate the new password, for a program, and write it to this file, which suits a slot's `password_file`.
+    ///
+    /// A crypto user's login with such a password needs no slow hash.
+    #[arg(long, value_name = "FILE", conflicts_with = "new_password_file")]
+    generate: Option<PathBuf>,
     /// With reset policy `destroys`: confirm that setting the password destroys the user's private objects.
     #[arg(long)]
     destroy_objects: bool,
@@ -179,20 +187,49 @@ impl PasswordChange {
 
     fn set_as_officer(&self, context: &mut Context, name: &str) -> CommandResult {
         let PasswordChange { destroy_objects, end_logins, .. } = *self;
-        let file = self.new_password_file.as_deref();
+        let lacks_file = self.new_password_file.is_none() && self.generate.is_none();
         // On the token's file, the refusal to destroy objects comes before any password is read. A service answers only
         // after a login, which must not take the new password for the officer's.
         if context.remote_slot()?.is_some() {
-            context.authorize::<SetPassword>(file.is_none())?;
+            context.authorize::<SetPassword>(lacks_file)?;
         }
         ignored::warn_unless_used(
             context.administer(PreviewSetPassword { user: name.to_owned(), destroy_objects })?,
             "--destroy-objects",
             "only the reset policy \"destroys\" removes a crypto user's objects",
         );
-        let officer = context.authorize::<SetPassword>(file.is_none())?;
-        let password = read_new_password(context, &officer, file, name, false)?;
-        context.administer(SetPassword { user: name.to_owned(), password, destroy_objects, end_logins })
+        let officer = context.authorize::<SetPassword>(lacks_file)?;
+        self.with_new_password(context, &officer, name, |context, password| {
+            context.administer(SetPassword { user: name.to_owned(), password, destroy_objects, end_logins })
+        })
+    }
+
+    /// Reads or generates the new password of the user `name`, and passes it to `change`.
+    fn with_new_password(
+        &self,
+        context: &mut Context,
+        login: &LoggedIn,
+        name: &str,
+        change: impl FnOnce(&mut Context, Secret) -> CommandResult,
+    ) -> CommandResult {
+        let is_own = login.user.name == name;
+        if let Some(file) = self.generate.as_ref().filter(|_| !context.is_requesting) {
+            reject_protected_file(context, file)?;
+            // A refusal of the change itself would leave a draft behind.
+            if !is_own && login.session.user(name)?.is_none() {
+                return Err(failure!("There is no user {name}; nothing was changed.")
+                    .hint("run `strongroom user list` to see the users."));
+            }
+            let current =
+                login.password.as_ref().filter(|_| is_own).map(|current| Credential::parse(current).password);
+            // A PIN of the drop-in never names a user.
+            let prefix =
+                if context.options.softhsm2_token.is_some() { String::new() } else { format!("{name}:") };
+            let target = generated::PasswordFile { path: file, user: name, prefix, current };
+            return target.change_password(|password| change(context, password));
+        }
+        let password = read_new_password(context, login, self.new_password_file.as_deref(), name, is_own)?;
+        change(context, password)
     }
 
     /// Changes the user's own password, as C_SetPIN does. This needs the current password, but no officer.
@@ -211,13 +248,15 @@ impl PasswordChange {
         if !end_logins && prompt::is_interactive() {
             confirm_logout(name, context.administer(PreviewChangePassword {})?)?;
         }
-        let password = read_new_password(context, &login, self.new_password_file.as_deref(), name, true)?;
-        let output = context.administer(ChangePassword { current, password: password.clone(), end_logins });
-        // Even a failure may leave the password changed, so the session must not repeat its login at another host.
-        if let Some(connection) = login.session.connection() {
-            connection.forget_password();
-        }
-        Ok(context.retire_stored_password(&login.user, &password, output?))
+        self.with_new_password(context, &login, name, |context, password| {
+            let output =
+                context.administer(ChangePassword { current, password: password.clone(), end_logins });
+            // Even a failure may leave the password changed, so the session must not repeat its login at another host.
+            if let Some(connection) = login.session.connection() {
+                connection.forget_password();
+            }
+            Ok(context.retire_stored_password(&login.user, &password, output?))
+        })
     }
 }
 
@@ -234,6 +273,7 @@ fn use_former_password(context: &mut Context, file: Option<&Path>) -> CommandRes
         Some(file) => password_from_file(file)?,
         None => prompt_password(&format!("Former password of {name}"), "--former-password-file")?,
     };
+    let former = strip_generated_user(former, name)?;
     let factor = derive_former_factor(context, &login)?;
     let factor = factor.as_ref().and_then(|factor| factor.first_chunk());
     context.administer(UseFormerPassword { former: Credential { password: &former, factor }.encode() })

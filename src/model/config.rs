@@ -212,8 +212,8 @@ impl SlotConfig {
     }
 }
 
-/// `[slot.kdf]`: the Argon2id cost parameters for new passwords. Existing passwords keep the parameters that they were
-/// hashed with.
+/// `[slot.kdf]`: the Argon2id cost parameters for new passwords other than generated ones. Existing passwords keep the
+/// parameters that they were hashed with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KdfCost {
     /// `memory_kib`: the Argon2id memory cost in KiB, 8192..=4194304. Default 65536 (64 MiB).

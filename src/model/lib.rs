@@ -22,6 +22,7 @@ pub mod ber;
 pub mod config;
 pub mod exposure;
 pub mod flows;
+pub mod generated_password;
 mod id;
 pub mod key_change;
 pub mod key_rule;

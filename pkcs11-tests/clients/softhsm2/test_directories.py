@@ -200,6 +200,11 @@ class Directories(Case):
         self.assertEqual({path.stat().st_uid for path in token.iterdir()}, {self.ours.tokens.stat().st_uid})
         self.assertIn("[[slot]]", self.sh("strongroom --softhsm2-token one serve --socket socket", fails=True))
 
+    def test_a_generated_password_is_a_pin(self):
+        self.ours.make_token()
+        self.sh(f"""{GENERATE}; echo 1234 >pin; {COMMAND} user change-password --password-file pin --generate pin
+            pkcs11-tool --module $MODULE --login --pin "$(cat pin)" -O --type privkey | grep 'Private Key'""")
+
     def test_the_advice_of_doctor_names_the_token(self):
         self.ours.make_token()
         self.sh(f"{GENERATE}; for n in 1 2 3 4 5; do {TOOL}$n -O || true; done")

@@ -1,6 +1,7 @@
 //! Tests of the library inside other programs, each with a local token, through a socket, and over TLS.
 
 mod forked_logins;
+mod generated_password;
 mod good_guest;
 mod password_file;
 

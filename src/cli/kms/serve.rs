@@ -12,6 +12,7 @@ use strongroom_crypto::Secret;
 use strongroom_daemon::kms::{ProxySetup, unit};
 use strongroom_daemon::systemd::mark_as_config_error;
 use strongroom_model::config::{KmsConfig, SlotConfig, parse_listen_address, variable};
+use strongroom_model::generated_password;
 use strongroom_server::{undumpable, usable_memory};
 use strongroom_xks::accounts::LoginPasswordSource;
 use strongroom_xks::tls::ReloadingTlsAcceptor;
@@ -141,12 +142,18 @@ pub(crate) enum ProxyPassword {
     Credential(PathBuf),
 }
 
+/// The configuration names the user, so the name before a generated password is dropped.
+fn read_password_file(path: &std::path::Path) -> Result<Secret, Failure> {
+    let line = crate::identity::password_from_file(path)?;
+    Ok(generated_password::split_user(&line).map(|(_, password)| Secret::from(password)).unwrap_or(line))
+}
+
 impl LoginPasswordSource for ProxyPassword {
     /// Reads the password. Fails if other accounts can read the password file.
     fn read(&self) -> Result<Secret, Failure> {
         match self {
             ProxyPassword::Known(password) => Ok(password.clone()),
-            ProxyPassword::Credential(path) => Ok(crate::identity::password_from_file(path)?),
+            ProxyPassword::Credential(path) => read_password_file(path),
             ProxyPassword::File(path) => {
                 let mode = std::fs::metadata(path).map_or(0, |file| file.permissions().mode());
                 if mode & 0o077 != 0 {
@@ -154,7 +161,7 @@ impl LoginPasswordSource for ProxyPassword {
                     return Err(failure!("Others can read the password in {display_path}.")
                         .hint(hint!("chmod 600 {display_path}", display_path)));
                 }
-                Ok(crate::identity::password_from_file(path)?)
+                read_password_file(path)
             }
         }
     }

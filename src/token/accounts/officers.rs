@@ -357,7 +357,7 @@ impl Token {
         }
         self.check_new_password(password)?;
         let policy = store.reset_policy()?;
-        let kdf_params = KdfParams::with_random_salt(self.config.kdf)?;
+        let kdf_params = KdfParams::for_password(role, password, self.config.kdf)?;
         let kek = kdf_params.derive_kek(password, &store.pepper())?;
         let event = if existing.is_some() { Event::PasswordReset } else { Event::UserCreated };
         self.write_act(store, WriteDurability::AsConfigured, |change| {

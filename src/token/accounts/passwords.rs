@@ -338,7 +338,8 @@ impl Token {
         if let Some(kek) = known.filter(|kek| user.earlier_keys.unlinked.is_empty() && !opens(kek)) {
             return Ok(PasswordAttempt { kek, unlinked: Vec::new(), first: false, from_cache: true });
         }
-        let kek = user.kdf_params.derive_kek(password, &store.pepper())?;
+        let kek =
+            user.kdf_params.for_attempt(password, self.config.kdf).derive_kek(password, &store.pepper())?;
         let first = match opens(&kek) {
             true => self.verifiers.write().cache_correct_password(user, password, &kek)?,
             false => self.verifiers.write().cache_wrong_password(user, password, &kek).map(|()| false)?,

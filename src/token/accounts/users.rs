@@ -106,7 +106,10 @@ impl Token {
         CredentialChange { credential, second_factor, end_logins, event }: CredentialChange<'_>,
     ) -> Result<Option<Arc<Login>>> {
         let store = self.store()?;
-        let kdf_params = KdfParams { second_factor, ..KdfParams::with_random_salt(self.config.kdf)? };
+        let kdf_params = KdfParams {
+            second_factor,
+            ..KdfParams::for_password(login.role, credential.password, self.config.kdf)?
+        };
         let kek = kdf_params.derive_kek(&credential.encode(), &store.pepper())?;
         let policy = store.reset_policy()?;
         let renewed = self.write(&store, WriteDurability::AsConfigured, |change| {
