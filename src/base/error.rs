@@ -41,6 +41,10 @@ pub enum Cause {
     DamagedFile,
     /// The token is a test token, and this is not the mode for tests, or the other way round.
     OtherKindOfToken,
+    /// There is no memory for a large object now. There may be when other calls have ended.
+    NoMemoryForObject,
+    /// A record is longer than its reader has allowed. The store repeats such a read, so no caller sees this.
+    LargeRecord,
 }
 
 impl Cause {

@@ -334,6 +334,18 @@ impl Context {
     pub(crate) fn user_session(&mut self) -> Result<Rc<Session>, Failure> {
         Ok(self.log_in(Some(Role::User))?.session)
     }
+
+    /// Like [`Context::user_session`], but also accepts an officer who is logged in, or whom an option names.
+    pub(crate) fn user_or_officer_session(&mut self) -> Result<Rc<Session>, Failure> {
+        let named = match self.options.identity.user.clone() {
+            Some(name) => self.session()?.user(name).ok().flatten().map(|user| user.role),
+            None => self.options.identity.role.map(Role::from),
+        };
+        match self.logged_in_user()?.map(|user| user.role).or(named) {
+            Some(Role::Officer) => Ok(self.log_in(Some(Role::Officer))?.session),
+            _ => self.user_session(),
+        }
+    }
 }
 
 impl Context {

@@ -184,7 +184,13 @@ impl Run for KeyCommand {
 impl KeyCommand {
     /// Runs the subcommands that need a crypto user's session.
     fn run_as_user(&self, context: &mut Context) -> CommandResult {
-        let session = context.user_session()?;
+        let session = match self {
+            // An officer sees only public objects, and may destroy them.
+            KeyCommand::Lifecycle(lifecycle::LifecycleCommand::Delete { .. }) => {
+                context.user_or_officer_session()?
+            }
+            _ => context.user_session()?,
+        };
         let is_for_terminal = !context.options.json && std::io::stdout().is_terminal();
         match self {
             KeyCommand::Lifecycle(command) => command.run(&session, context.is_requesting),

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 use strongroom_model::config::{ClusterConfig, EtcdConfig, ExternalEtcd, parse_password_file};
+use strongroom_store::MAX_BATCH_BYTES;
 use tokio::time::error::Elapsed;
 use tokio_stream::StreamExt;
 use tonic::client::Grpc;
@@ -442,10 +443,17 @@ impl EtcdWatch {
 
     /// Appends the changes that have already arrived to `changes`, without waiting.
     pub(crate) async fn take_arrived(&mut self, mut changes: Vec<EtcdChange>) -> Result<Vec<EtcdChange>> {
-        while changes.len() < MAX_WATCH_BATCH_CHANGES {
+        let size =
+            |changes: &[EtcdChange]| changes.iter().flat_map(|change| &change.value).map(Vec::len).sum();
+        let mut bytes: usize = size(&changes);
+        while changes.len() < MAX_WATCH_BATCH_CHANGES && bytes < MAX_BATCH_BYTES {
             let mut more = std::pin::pin!(self.next_message());
             match std::future::poll_fn(|context| Poll::Ready(more.as_mut().poll(context))).await {
-                Poll::Ready(more) => changes.extend(more?),
+                Poll::Ready(more) => {
+                    let more = more?;
+                    bytes += size(&more);
+                    changes.extend(more);
+                }
                 Poll::Pending => break,
             }
         }

@@ -1,6 +1,7 @@
 //! Storage of the audit log: a table of encrypted lines with sequence numbers. The state row holds the sequence number
 //! and hash of the last line. The content of the lines and their hash chain are the caller's responsibility.
 
+use super::MAX_BATCH_BYTES;
 use super::connection::sql_error;
 use super::digest::StateRow;
 use super::{Store, StoreKeys, WriteTransaction, encryption};
@@ -123,20 +124,23 @@ impl Store {
         })
     }
 
-    /// Returns up to `limit` audit lines, starting at sequence number `from`.
+    /// Returns up to `limit` audit lines, starting at sequence number `from`, and fewer if they are long.
     pub fn audit_lines(&self, from: u64, limit: usize) -> Result<Vec<AuditLine>> {
         let from = i64::try_from(from).map_err(|_| Error::ArgumentsBad)?;
         self.read(|connection| {
-            let mut audit_lines = Vec::new();
+            let (mut audit_lines, mut bytes) = (Vec::new(), 0);
             let mut statement = connection
                 .prepare_cached(
                     "SELECT sequence, body FROM audit WHERE sequence >= ? ORDER BY sequence LIMIT ?",
                 )
                 .map_err(sql_error)?;
             let mut rows = statement.query(params![from, limit as i64]).map_err(sql_error)?;
-            while let Some(row) = rows.next().map_err(sql_error)? {
+            while bytes < MAX_BATCH_BYTES
+                && let Some(row) = rows.next().map_err(sql_error)?
+            {
                 let sequence = row.get::<_, i64>(0).map_err(sql_error)? as u64;
                 let body: Vec<u8> = row.get(1).map_err(sql_error)?;
+                bytes += body.len();
                 audit_lines.push((sequence, encryption::decrypt_audit_line(&self.keys, sequence, &body)));
             }
             Ok(audit_lines)

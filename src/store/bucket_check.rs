@@ -91,7 +91,8 @@ pub(super) fn compare_with_list(
     let mut unlisted: BTreeSet<RowId> = tolerate_damage(keys, rows.map_err(sql_error))?.unwrap_or_default();
     for entry in list.entries() {
         let header = entry.header()?;
-        let found = tolerate_damage(keys, select_record_with_row_id(connection, header.kind, header.id))?;
+        let found =
+            tolerate_damage(keys, select_record_with_row_id(connection, header.kind, header.id, usize::MAX))?;
         let mut is_intact = false;
         if let Some((record, stored, row)) = found.flatten() {
             let is_in_bucket = unlisted.remove(&row);

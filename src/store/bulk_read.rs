@@ -8,24 +8,32 @@ use super::bucket_proof::{BucketProof, RowElements};
 use super::connection::{query_ids, sql_error};
 use super::digest::bucket_number_of;
 use super::export::{read_search_terms, read_wrapped_keys};
+use super::large_records::in_turn_if_large;
 use super::search::select_record_with_row_id;
 use super::{
     BucketCheck, HEADER_COLUMNS, Id, ReadRecords, RecordHeader, RecordKind, RecordRow, RowId, Store,
     read_header_from_row,
 };
 use rusqlite::{Connection, params};
-use strongroom_base::error::{Error, Result};
+use std::time::Duration;
+use strongroom_base::error::{Cause, Error, Result};
 
 /// The number of records that a bulk read loads per transaction. Long listings use several short transactions, because
 /// an open reader prevents deleted data from being purged from SQLite's WAL.
 const RECORDS_PER_TRANSACTION: usize = 1000;
+/// A batch of records in memory ends with the one that brings their bodies to this many bytes.
+pub const MAX_BATCH_BYTES: usize = 2 << 20;
+/// How long, and how often, a bulk read waits for other calls to free the memory that one record needs.
+const WAIT_FOR_MEMORY: Duration = Duration::from_millis(20);
+const MAX_WAITS_FOR_MEMORY: u32 = 100;
 
 /// The result of reading one record: the record with its SQLite row ID, or `None` if it does not exist.
 type LoadResult = Result<Option<(RecordRow, RowId)>>;
 
 impl Store {
     /// Loads the records with these IDs and passes each result to `visit`, in no particular order. The result is `None`
-    /// for a missing record, and `DeviceError` for one that was tampered with.
+    /// for a missing record, and `DeviceError` for one that was tampered with. If `visit` finds no memory for a record, it may
+    /// get that record again.
     pub fn load_many(
         &self,
         kind: RecordKind,
@@ -33,31 +41,61 @@ impl Store {
         visit: &mut dyn FnMut(Id, LoadResult) -> Result<()>,
     ) -> Result<()> {
         ids.sort_unstable_by_key(|id| (bucket_number_of(*id), id.0));
-        for chunk in ids.chunks(RECORDS_PER_TRANSACTION) {
-            // Collect the rows first, and call `visit` only after the read transaction ends, because `visit` may read
-            // the token file itself.
-            let rows = self.read(|connection| {
-                let mut digest = self.verified_digest(connection)?;
-                let mut rows = Vec::new();
-                for ids in chunk.chunk_by(|one, next| bucket_number_of(*one) == bucket_number_of(*next)) {
-                    let proof = digest.prove(
-                        connection,
-                        &self.keys,
-                        bucket_number_of(ids[0]),
-                        BucketCheck::StoredElements,
-                    );
-                    let load = |id: &Id| {
-                        self.load_with_proof(connection, proof.as_ref().map_err(Error::clone)?, kind, *id)
-                    };
-                    rows.extend(
-                        ids.iter().map(|id| load(id).inspect_err(|error| self.keys.damage.note_error(error))),
-                    );
+        let (mut rest, mut waits) = (&ids[..], 0);
+        while !rest.is_empty() {
+            // `visit` may read the token file itself, so it runs after the read transaction.
+            let visited = in_turn_if_large(|max_length| {
+                self.load_batch(kind, rest, max_length)?.into_iter().try_for_each(|row| {
+                    visit(rest[0], row)?;
+                    (rest, waits) = (&rest[1..], 0);
+                    Ok(())
+                })
+            });
+            match visited {
+                // The batch is dropped by now, so searches that wait together do not block each other.
+                Err(error) if error.is(Cause::NoMemoryForObject) && waits < MAX_WAITS_FOR_MEMORY => {
+                    waits += 1;
+                    std::thread::sleep(WAIT_FOR_MEMORY);
                 }
-                Ok(rows)
-            })?;
-            chunk.iter().zip(rows).try_for_each(|(id, row)| visit(*id, row))?;
+                visited => visited?,
+            }
         }
         Ok(())
+    }
+
+    /// Loads as many of the first records as one transaction may. It ends before a record that is longer than `max_length`, and
+    /// fails if that is the first.
+    fn load_batch(&self, kind: RecordKind, ids: &[Id], max_length: usize) -> Result<Vec<LoadResult>> {
+        let ids = &ids[..ids.len().min(RECORDS_PER_TRANSACTION)];
+        self.read(|connection| {
+            let mut digest = self.verified_digest(connection)?;
+            let (mut rows, mut bytes) = (Vec::new(), 0);
+            for ids in ids.chunk_by(|one, next| bucket_number_of(*one) == bucket_number_of(*next)) {
+                let proof = digest.prove(
+                    connection,
+                    &self.keys,
+                    bucket_number_of(ids[0]),
+                    BucketCheck::StoredElements,
+                );
+                for id in ids {
+                    let proof = proof.as_ref().map_err(Error::clone);
+                    let row = match proof
+                        .and_then(|proof| self.load_with_proof(connection, proof, kind, *id, max_length))
+                    {
+                        Err(error) if error.is(Cause::LargeRecord) => {
+                            return if rows.is_empty() { Err(error) } else { Ok(rows) };
+                        }
+                        row => row,
+                    };
+                    bytes += row.iter().flatten().map(|(row, _)| row.record.body.len()).sum::<usize>();
+                    rows.push(row.inspect_err(|error| self.keys.damage.note_error(error)));
+                    if bytes >= MAX_BATCH_BYTES {
+                        return Ok(rows);
+                    }
+                }
+            }
+            Ok(rows)
+        })
     }
 
     fn load_with_proof(
@@ -66,8 +104,10 @@ impl Store {
         proof: &BucketProof,
         kind: RecordKind,
         id: Id,
+        max_length: usize,
     ) -> LoadResult {
-        let Some((record, stored, row_id)) = select_record_with_row_id(connection, kind, id)? else {
+        let Some((record, stored, row_id)) = select_record_with_row_id(connection, kind, id, max_length)?
+        else {
             return proof.check(connection, &self.keys, Some(kind), id, None).map(|()| None);
         };
         let row = RecordRow {

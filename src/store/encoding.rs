@@ -37,6 +37,9 @@ impl RecordRow {
     /// length-prefixed wrapped key, term count, and each term (16). Lengths and counts are little-endian `u32`.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.record.header.to_bytes().to_vec();
+        // Growing after a large body would double it.
+        let keys: usize = self.keys.iter().map(|(holder, wrapped)| holder.0.len() + 4 + wrapped.len()).sum();
+        out.reserve_exact(3 * 4 + self.record.body.len() + keys + size_of_val(&self.terms[..]));
         append_length_prefixed(&mut out, &self.record.body);
         out.extend_from_slice(&length_prefix(self.keys.len()));
         for (holder, wrapped) in &self.keys {

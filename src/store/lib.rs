@@ -39,6 +39,7 @@ mod inspection;
 mod key_ring;
 mod key_slot;
 mod known_damage;
+mod large_records;
 mod leftover_wal;
 pub mod library_claim;
 mod lineage;
@@ -80,7 +81,7 @@ pub use audit_table::AuditLine;
 pub use auditor_records::AUDITOR_OWNER;
 pub use bucket_check::{BucketFindings, DamagedRecord, RecordRepair};
 use bucket_proof::{BucketProof, RowElements};
-pub use bulk_read::skip_if_tampered;
+pub use bulk_read::{MAX_BATCH_BYTES, skip_if_tampered};
 pub use busy::{other_processes_using, with_one_busy_timeout, with_short_busy_timeout};
 pub use change::{WriteEffects, WriteTransaction};
 use checkpoints::CheckpointState;
@@ -99,6 +100,7 @@ use group_commit::WriteConnection;
 pub use key_ring::{KeyRing, ReencryptCursor};
 pub use key_slot::{KeySlotKey, UnlockedKeySlot};
 pub use known_damage::KnownDamage;
+pub use large_records::in_turn_if_large;
 pub use leftover_wal::WalRemedy;
 pub use location::{
     is_reported, report_setup_error, report_why_unusable, set_printing_despite_log, warn_once,
@@ -263,8 +265,9 @@ impl Store {
         kind: RecordKind,
         id: Id,
         check: BucketCheck,
+        max_length: usize,
     ) -> Result<Option<(Record, RowId)>> {
-        let record = select_record_with_row_id(connection, kind, id)?;
+        let record = select_record_with_row_id(connection, kind, id, max_length)?;
         let compute = |(record, stored, _): &(Record, _, _)| {
             digest::compute_element(connection, &self.keys, record)
                 .map(|computed| RowElements { computed, stored: *stored })
@@ -292,10 +295,16 @@ impl Store {
     }
 
     /// Loads and verifies an object. Also returns its SQLite row ID, and its encryption key wrapped for the user
-    /// `grantee`.
-    pub fn load_with_key(&self, id: Id, grantee: Id, check: BucketCheck) -> Result<Option<RecordWithKey>> {
+    /// `grantee`. `max_length` comes from [`in_turn_if_large`].
+    pub fn load_with_key(
+        &self,
+        id: Id,
+        grantee: Id,
+        check: BucketCheck,
+        max_length: usize,
+    ) -> Result<Option<RecordWithKey>> {
         self.read(|connection| {
-            let record = self.load_verified_record(connection, RecordKind::Object, id, check)?;
+            let record = self.load_verified_record(connection, RecordKind::Object, id, check, max_length)?;
             record
                 .map(|(record, row)| Ok((record, row, read_records::load_key(connection, id, grantee)?)))
                 .transpose()
@@ -415,7 +424,8 @@ impl RecordSource for Store {
     }
 
     fn load_with_check(&self, kind: RecordKind, id: Id, check: BucketCheck) -> Result<Option<Record>> {
-        let loaded = self.read(|connection| self.load_verified_record(connection, kind, id, check))?;
+        let loaded =
+            self.read(|connection| self.load_verified_record(connection, kind, id, check, usize::MAX))?;
         Ok(loaded.map(|(record, _)| record))
     }
 }

@@ -10,8 +10,8 @@ use super::digest::DigestSum;
 use super::encryption::{self, StoreKeys};
 use super::export::{read_search_terms, read_wrapped_keys};
 use super::{
-    BucketCheck, HEADER_COLUMNS, Id, KeyRing, ReadRecords, Record, RecordHeader, RecordKind, RecordRow,
-    Store, WriteTransaction, read_header_from_row,
+    BucketCheck, HEADER_COLUMNS, Id, KeyRing, MAX_BATCH_BYTES, ReadRecords, Record, RecordHeader, RecordKind,
+    RecordRow, Store, WriteTransaction, read_header_from_row,
 };
 use rusqlite::{Connection, OptionalExtension, params};
 use std::collections::HashSet;
@@ -344,7 +344,7 @@ impl Store {
         Ok(StoredProgress { position, generation: generation.map_or(0, u64::from_le_bytes) })
     }
 
-    /// Returns the next `limit` unreplicated records whose ids pass the `include` filter.
+    /// Returns the next `limit` unreplicated records whose ids pass the `include` filter, and fewer if they are large.
     pub fn list_unreplicated_records(
         &self,
         limit: usize,
@@ -374,7 +374,7 @@ impl Store {
         include: impl Fn(&Connection, Id) -> Result<bool>,
     ) -> Result<Vec<RecordRow>> {
         self.read(|connection| {
-            let mut out = Vec::new();
+            let (mut out, mut bytes) = (Vec::new(), 0);
             if member_id(connection)?.is_none() {
                 return Ok(out);
             }
@@ -392,6 +392,7 @@ impl Store {
                 loaded => loaded,
             };
             while out.len() < limit
+                && bytes < MAX_BATCH_BYTES
                 && let Some(row) = rows.next().map_err(sql_error)?
             {
                 let id = row.get(0).map(Id).map_err(sql_error)?;
@@ -408,6 +409,7 @@ impl Store {
                     }
                 }
                 if !record.keys.iter().any(|(user, _)| damaged.contains(user)) {
+                    bytes += record.record.body.len();
                     out.push(record);
                 }
             }

@@ -10,7 +10,7 @@ use super::record::{HEADER_COLUMNS, read_header_from_row};
 use super::{Id, IndexTerm, Record, RecordHeader, RecordKind, WriteTransaction};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use std::collections::HashSet;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 
 /// SQLite's rowid of a record, which reflects the order in which records were added to this file. It does not change
 /// when the record is modified. Rowids are not authenticated, and differ between the hosts of a cluster.
@@ -40,22 +40,28 @@ pub(super) fn select_record(
     kind: RecordKind,
     id: Id,
 ) -> Result<Option<(Record, DigestSum)>> {
-    Ok(select_record_with_row_id(connection, kind, id)?.map(|(record, element, _)| (record, element)))
+    Ok(select_record_with_row_id(connection, kind, id, usize::MAX)?
+        .map(|(record, element, _)| (record, element)))
 }
 
+/// Fails with [`Cause::LargeRecord`] if the body is longer than `max_length`.
 pub(super) fn select_record_with_row_id(
     connection: &Connection,
     kind: RecordKind,
     id: Id,
+    max_length: usize,
 ) -> Result<Option<(Record, DigestSum, RowId)>> {
     let query =
         format!("SELECT {HEADER_COLUMNS}, body, element, rowid FROM records WHERE kind = ? AND id = ?");
     let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
     let read = |row: &rusqlite::Row<'_>| {
-        Ok((read_header_from_row(row), row.get(7)?, row.get(8)?, RowId(row.get(9)?)))
+        if row.get_ref(7)?.as_blob().is_ok_and(|body| body.len() > max_length) {
+            return Ok(Err(Error::HostMemory.caused_by(Cause::LargeRecord, "the record is large")));
+        }
+        let (body, element, row_id) = (row.get(7)?, row.get(8)?, RowId(row.get(9)?));
+        Ok(read_header_from_row(row).map(|header| (Record { header, body }, element, row_id)))
     };
-    let found = statement.query_row(params![kind as u8, id.0], read).optional().map_err(sql_error)?;
-    found.map(|(header, body, element, row)| Ok((Record { header: header?, body }, element, row))).transpose()
+    statement.query_row(params![kind as u8, id.0], read).optional().map_err(sql_error)?.transpose()
 }
 
 /// The headers of all records of a kind.

@@ -18,6 +18,7 @@ mod earlier_releases;
 mod equivalence;
 mod health;
 mod isolation;
+mod large_objects;
 mod metrics;
 mod openings;
 mod other_writers;

@@ -168,9 +168,9 @@ codes! {
         "An internal error occurred in the library. The session stays usable.",
         "Check the log, and include the error line in a bug report.";
     HostMemory = CKR_HOST_MEMORY:
-        "The process is out of memory; a login briefly needs 64 MiB.",
-        "Give the process more memory, or lower the cost of password hashing ([slot.kdf] memory_kib) and set the \
-         password again.";
+        "The process is out of memory, or the call exceeds a service's memory_mib or request_mib.",
+        "Give the process more memory, raise that limit, or delete very large objects. If a login fails, lower the cost \
+         of password hashing ([slot.kdf] memory_kib, 64 MiB by default) and set the password again.";
     KeyChanged = CKR_KEY_CHANGED:
         "The supplied key is not the one that the operation state was saved with.",
         "Pass C_SetOperationState the key that the state was saved with.";

@@ -82,6 +82,8 @@ pub(crate) enum LifecycleCommand {
         only: VersionScope,
     },
     /// Permanently delete a key of yours, with all its versions, from the token file and from every process.
+    ///
+    /// An officer, named with --user, may delete any key that is a public object.
     Delete {
         /// The key's label or its id.
         key: String,

@@ -36,7 +36,7 @@ pub(crate) fn for_each_line(
             }
             next = sequence + 1;
         }
-        if lines.len() < ENTRIES_PER_READ {
+        if lines.is_empty() {
             return Ok(());
         }
     }

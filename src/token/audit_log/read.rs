@@ -291,8 +291,15 @@ impl RecentRequests {
             if unread <= known || is_too_old(reached) {
                 break;
             }
-            let start = unread.saturating_sub(ENTRIES_PER_READ).max(known) + 1;
-            let lines = store.audit_lines(start, (unread + 1 - start) as usize)?;
+            let mut start = unread.saturating_sub(ENTRIES_PER_READ).max(known) + 1;
+            let lines = loop {
+                let lines = store.audit_lines(start, (unread + 1 - start) as usize)?;
+                // Long lines end a read early, and the newest ones are needed first.
+                match lines.last() {
+                    Some((last, _)) if *last < unread => start = last + 1,
+                    _ => break lines,
+                }
+            };
             let mut entries = lines.iter().rev().filter_map(|(_, line)| AuditEntry::parse(line.as_deref()?));
             while unread >= start {
                 let Some(entry) = entries.find(|entry| entry.sequence <= unread) else { break 'search };

@@ -35,7 +35,7 @@ use strongroom_model::approval::Act;
 use strongroom_model::object::restrictions::MergeAuthority;
 use strongroom_model::token::Role;
 use strongroom_store::{
-    ExportedRow, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+    ExportedRow, MAX_BATCH_BYTES, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
 };
 
 /// How many records one transaction stores.
@@ -283,7 +283,8 @@ impl Token {
 impl MergeWriter<'_> {
     fn queue_record(&mut self, row: RecordRow) -> Result<()> {
         self.batch.push(row);
-        if self.dry_run || self.batch.len() < RECORDS_PER_TRANSACTION {
+        let bytes = || self.batch.iter().map(|row| row.record.body.len()).sum::<usize>();
+        if self.dry_run || self.batch.len() < RECORDS_PER_TRANSACTION && bytes() < MAX_BATCH_BYTES {
             Ok(())
         } else {
             self.write_batch(false)

@@ -31,7 +31,9 @@ use strongroom_base::format::hex;
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::backup::{BackupHeader, BackupSecret};
-use strongroom_store::{ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
+use strongroom_store::{
+    ExportedRow, MAX_BATCH_BYTES, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction,
+};
 
 /// A backup, and what decrypts it.
 #[derive(Clone, Copy)]
@@ -480,6 +482,7 @@ pub(super) fn restore_all_records(
     on_object: &mut dyn FnMut(&RecordRow),
 ) -> Result<RestoreOutcome> {
     let mut objects: Vec<RecordRow> = Vec::new();
+    let mut bytes = 0;
     let contents = contents::read_and_verify_backup(path, secrets, progress, &mut |_, row| match row {
         // Restore the backup's epochs (generations of the cluster key), so that data encrypted under them can be
         // decrypted even if the key has been rotated since.
@@ -487,12 +490,12 @@ pub(super) fn restore_all_records(
         ExportedRow::Record(row) if row.record.header.kind == RecordKind::Object => {
             on_object(row);
             objects.push(row.clone());
-            match objects.len() {
-                INSERT_BATCH_SIZE => {
-                    change.bulk_insert(&std::mem::take(&mut objects).iter().collect::<Vec<_>>())
-                }
-                _ => Ok(()),
+            bytes += row.record.body.len();
+            if objects.len() < INSERT_BATCH_SIZE && bytes < MAX_BATCH_BYTES {
+                return Ok(());
             }
+            bytes = 0;
+            change.bulk_insert(&std::mem::take(&mut objects).iter().collect::<Vec<_>>())
         }
         ExportedRow::Record(row) => change.import_record(row),
         ExportedRow::Line(sequence, body) if with_log => change.import_audit_line(*sequence, body),

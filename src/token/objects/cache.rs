@@ -5,12 +5,13 @@
 //! row can stand in for it or for its restrictions. Searches and reads of attributes skip that.
 
 use crate::objects::handles::HandleTarget;
+use crate::objects::size_limit::{check_memory, decrypt_within_limit};
 use crate::objects::trusted;
 use crate::policy::{self, Operation};
 use crate::records::class::{flip_user_and_counter_id, is_mark_record, is_restrictions_record};
 use crate::records::login::open_data_key;
 use crate::records::object::DecryptedObject;
-use crate::records::shared_cache::CachedRecord;
+use crate::records::shared_cache::{CachedRecord, cache_weight};
 use crate::records::user_keys;
 use crate::{Access, Login, Token};
 use cryptoki_sys::CKO_SECRET_KEY;
@@ -22,9 +23,9 @@ use std::time::Duration;
 use strongroom_base::error::{Code, Error, Result};
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
-use strongroom_model::object::{Object, Template};
+use strongroom_model::object::Template;
 use strongroom_model::token::{Handle, MAX_CACHE_AGE_MS};
-use strongroom_store::{BodyKey, BucketCheck, ReadRecords, RecordKind, Store};
+use strongroom_store::{BodyKey, BucketCheck, RecordKind, Store, in_turn_if_large};
 
 /// The maximum cache age, in milliseconds, when an operation is initialised. It is shorter than `MAX_CACHE_AGE_MS`, so
 /// that the next call, which uses the key, rarely has to check the file again.
@@ -164,7 +165,8 @@ impl Token {
         let cached = match hit.filter(|hit| hit.serves(login, check)) {
             Some(hit) => hit,
             None => {
-                let Some(cached) = self.load_and_decrypt(store, login, id, check)? else { return Ok(None) };
+                let load = |max_length| self.load_and_decrypt(store, login, id, check, max_length);
+                let Some(cached) = in_turn_if_large(load)? else { return Ok(None) };
                 let cached = CachedRecord { is_shared: shared.is_some(), ..cached };
                 shared.as_ref().inspect(|shared| shared.insert(&cached));
                 cached
@@ -189,9 +191,10 @@ impl Token {
         login: Option<&Arc<Login>>,
         id: Id,
         check: BucketCheck,
+        max_length: usize,
     ) -> Result<Option<CachedRecord>> {
         let grantee = login.map_or(Id::NONE, |login| login.user);
-        let Some((record, row, wrapped)) = store.load_with_key(id, grantee, check)? else {
+        let Some((record, row, wrapped)) = store.load_with_key(id, grantee, check, max_length)? else {
             return Ok(None);
         };
         let header = record.header;
@@ -200,20 +203,27 @@ impl Token {
             return Ok(None);
         }
         let has_own_data_key = wrapped.as_deref().is_some_and(user_keys::is_self_wrapped);
-        let body = match (login, wrapped) {
-            (_, _) if !private => store.decrypt_body(&record, BodyKey::Seal)?,
+        let object = match (login, wrapped) {
+            (_, _) if !private => decrypt_within_limit(store, &record, BodyKey::Seal)?,
             (Some(login), Some(wrapped)) => {
-                store.decrypt_body(&record, BodyKey::Data(&open_data_key(login, id, &wrapped)?))?
+                decrypt_within_limit(store, &record, BodyKey::Data(&open_data_key(login, id, &wrapped)?))?
             }
             _ => return Ok(None),
         };
-        let object = trusted::apply_trust(store, &header, Object::decode(&body)?)?;
+        let object = trusted::apply_trust(store, &header, object)?;
         let Some(object) = self.apply_restrictions(store, login, &header, object, check)? else {
             return Ok(None);
         };
         let key = Arc::new(Key::new(object));
         let opened = DecryptedObject { header, grantee: if private { grantee } else { Id::NONE }, key };
-        Ok(Some(CachedRecord { opened, row, has_own_data_key, is_shared: false, check }))
+        Ok(Some(CachedRecord {
+            opened,
+            row,
+            weight: cache_weight(&record),
+            has_own_data_key,
+            is_shared: false,
+            check,
+        }))
     }
 
     /// Returns the object's current state, including other processes' commits. Fails with `ObjectHandleInvalid` if it
@@ -422,6 +432,7 @@ impl Token {
             _ => error,
         })?;
         if self.is_application && found.is_some() && counts_nonces(&key) {
+            check_memory(key.object().encoded_length())?;
             let own = self.index.write().unshare_key(handle, &key);
             return check(&own, found.as_ref());
         }

@@ -4,7 +4,7 @@
 //! current as a read of the file, whatever the other programs have or have not seen.
 
 use super::cache::may_restrict_other_records;
-use crate::records::shared_cache::{CachedRecord, FilePosition, MAX_CACHED_RECORDS, SharedCache};
+use crate::records::shared_cache::{CachedRecord, FilePosition, SharedCache};
 use crate::{Login, Token};
 use std::sync::Arc;
 use strongroom_base::error::Result;
@@ -60,14 +60,14 @@ fn catch_up(cache: &SharedCache, store: &Store) -> Result<(FilePosition, u64)> {
             continue;
         }
         if seen.is_none() || changes.reset {
-            contents.records.clear();
+            contents.clear();
             contents.handles = Default::default();
         }
         for (_, id) in changes.records.into_iter().filter(|(kind, _)| *kind == RecordKind::Object) {
             if may_restrict_other_records(id) {
-                contents.records.clear();
+                contents.clear();
             }
-            contents.records.remove(&id);
+            contents.remove(id);
             contents.handles.note_change(id);
         }
         contents.generation += u64::from(seen != Some(position));
@@ -80,20 +80,12 @@ impl CacheView {
     pub(super) fn get(&self, id: Id) -> Option<CachedRecord> {
         let contents = self.cache.contents.read();
         contents.current.filter(|(position, _)| position.file == self.position.file)?;
-        contents.records.get(&id).cloned()
+        contents.get(id).cloned()
     }
 
     /// Shares a record that was decrypted for use. If the cache is full, evicts half of it first.
     pub(super) fn insert(&self, record: &CachedRecord) {
-        let mut contents = self.cache.contents.write();
-        if contents.records.len() >= MAX_CACHED_RECORDS {
-            let mut stays = false;
-            contents.records.retain(|_, _| {
-                stays = !stays;
-                stays
-            });
-        }
-        drop(contents);
+        self.cache.contents.write().evict_if_full(record);
         self.insert_if_not_full(record);
     }
 

@@ -241,13 +241,14 @@ impl Token {
         };
         // The private key comes first, because any user can store its public key under another id.
         for class in [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY] {
-            let mut keys = self.find_and_decrypt_token_objects(access, class, Some(&term))?;
-            // SoftHSM2 chooses no id, so the drop-in does only where a rotation has chosen the key's.
-            keys.retain(|one| self.config.drop_in.is_none() || version::number(one.key.object()) > 1);
-            if let Some(id) = keys.iter().map(|one| one.key.object().bytes(CKA_ID)).find(|id| !id.is_empty())
-            {
-                certificate.set(CKA_ID, Value::Bytes(id.to_vec()));
-                break;
+            for key in self.find_and_decrypt_token_objects(access, class, Some(&term))? {
+                let key = key?.key;
+                let id = key.object().bytes(CKA_ID);
+                // SoftHSM2 chooses no id, so the drop-in does only where a rotation has chosen the key's.
+                if !id.is_empty() && (self.config.drop_in.is_none() || version::number(key.object()) > 1) {
+                    certificate.set(CKA_ID, Value::Bytes(id.to_vec()));
+                    return Ok(());
+                }
             }
         }
         Ok(())

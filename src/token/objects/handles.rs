@@ -1,7 +1,9 @@
 //! The handle table: maps PKCS#11 object handles to records and session objects, and caches decrypted records.
 
 use crate::objects::profile;
-use crate::records::shared_cache::{CachedRecord, HandleDirectory, MAX_CACHED_RECORDS, SharedCache};
+use crate::records::shared_cache::{
+    CachedRecord, HandleDirectory, MAX_CACHED_RECORDS, SharedCache, has_capacity,
+};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::RangeInclusive;
@@ -99,8 +101,8 @@ pub(crate) struct HandleTable {
     single_version_sessions: BTreeSet<u64>,
     /// The cached ids of all restrictions records, if they have been loaded.
     pub(crate) restriction_ids: Option<Arc<HashSet<Id>>>,
-    /// The number of cached decrypted records.
-    cached_count: usize,
+    /// The sum of the weights of the cached decrypted records.
+    cached_weight: usize,
     /// The number of records that were taken from a shared cache since those were last evicted.
     working_set_size: usize,
     /// The change log position up to which `entries` is current. `version` is the file's data version at that point.
@@ -125,7 +127,7 @@ impl HandleTable {
             local_commit_sessions: BTreeSet::new(),
             single_version_sessions: BTreeSet::new(),
             restriction_ids: None,
-            cached_count: 0,
+            cached_weight: 0,
             working_set_size: 0,
             change_log_position: u64::MAX,
             version: None,
@@ -297,7 +299,7 @@ impl HandleTable {
 
     /// Caches a record that was decrypted for use. If the cache is full, evicts half of it first.
     pub(crate) fn cache(&mut self, id: Id, opened: CachedRecord) {
-        if self.cached_count >= MAX_CACHED_RECORDS {
+        if self.cached_weight + opened.weight > MAX_CACHED_RECORDS {
             let mut stays = false;
             self.evict_if(|_| {
                 stays = !stays;
@@ -305,7 +307,8 @@ impl HandleTable {
             });
         }
         let handle = self.get_or_assign_handle(id);
-        self.set_cached(handle, Some(opened));
+        let fits = opened.is_ordinary_key_in_use() || has_capacity(self.cached_weight, &opened);
+        self.set_cached(handle, fits.then_some(opened));
     }
 
     /// Keeps a record from the user's shared cache at hand. If too many are, forgets them first, with their handles:
@@ -354,15 +357,15 @@ impl HandleTable {
     /// Caches a record that a search decrypted, unless the cache is full. Nothing is evicted, because a search larger
     /// than the cache would then evict every record before it could be reused.
     pub(crate) fn cache_if_not_full(&mut self, id: Id, opened: CachedRecord) {
-        if self.cached_count < MAX_CACHED_RECORDS {
+        if has_capacity(self.cached_weight, &opened) {
             self.cache(id, opened);
         }
     }
 
     fn set_cached(&mut self, handle: Handle, opened: Option<CachedRecord>) {
         if let Some(HandleTarget::Token { open, .. }) = self.entries.get_mut(&handle) {
-            self.cached_count =
-                self.cached_count + usize::from(opened.is_some()) - usize::from(open.is_some());
+            self.cached_weight = self.cached_weight + opened.as_ref().map_or(0, |new| new.weight)
+                - open.as_ref().map_or(0, |old| old.weight);
             *open = opened.map(Box::new);
         }
     }
@@ -371,10 +374,9 @@ impl HandleTable {
     fn evict_if(&mut self, mut should_evict: impl FnMut(&CachedRecord) -> bool) {
         for target in self.entries.values_mut() {
             if let HandleTarget::Token { open, .. } = target
-                && open.as_deref().is_some_and(&mut should_evict)
+                && let Some(evicted) = open.take_if(|cached| should_evict(cached))
             {
-                *open = None;
-                self.cached_count -= 1;
+                self.cached_weight -= evicted.weight;
             }
         }
     }
@@ -388,7 +390,7 @@ impl HandleTable {
     pub(crate) fn remove(&mut self, handle: Handle) {
         match self.entries.remove(&handle) {
             Some(HandleTarget::Token { id, open }) => {
-                self.cached_count -= usize::from(open.is_some());
+                self.cached_weight -= open.map_or(0, |cached| cached.weight);
                 self.by_id.remove(&id);
             }
             Some(HandleTarget::Session { session, .. }) => {
@@ -509,7 +511,7 @@ impl HandleTable {
     /// Removes all records, after the token was reinitialised.
     pub(crate) fn clear_token_objects(&mut self) {
         self.entries.retain(|_, target| matches!(target, HandleTarget::Session { .. }));
-        self.cached_count = 0;
+        self.cached_weight = 0;
         self.by_id.clear();
         self.restriction_ids = None;
         self.change_log_position = u64::MAX;
@@ -551,6 +553,7 @@ mod tests {
                         CachedRecord {
                             opened,
                             row: RowId::default(),
+                            weight: 1,
                             has_own_data_key: false,
                             is_shared: false,
                             check: strongroom_store::BucketCheck::AllRecords,
@@ -568,15 +571,15 @@ mod tests {
         let capacity = MAX_CACHED_RECORDS as u128;
         assert_eq!(count_cache_misses(&mut index, capacity), 0);
         assert_eq!(count_cache_misses(&mut index, capacity + 1000), 1000);
-        // Even when the cache is full, `cache` stores a record that is used for an operation, and `cached_count` stays
+        // Even when the cache is full, `cache` stores a record that is used for an operation, and `cached_weight` stays
         // correct.
         let some = index.cached_record(Id(5_u128.to_le_bytes())).cloned().unwrap();
         index.cache(Id((capacity + 5).to_le_bytes()), some);
         assert!(index.cached_record(Id((capacity + 5).to_le_bytes())).is_some());
-        assert_eq!(index.cached_count, MAX_CACHED_RECORDS / 2 + 1);
+        assert_eq!(index.cached_weight, MAX_CACHED_RECORDS / 2 + 1);
         index.evict_all(true);
-        assert_eq!(index.cached_count, MAX_CACHED_RECORDS / 2 + 1, "these are public");
+        assert_eq!(index.cached_weight, MAX_CACHED_RECORDS / 2 + 1, "these are public");
         index.evict_all(false);
-        assert_eq!(index.cached_count, 0);
+        assert_eq!(index.cached_weight, 0);
     }
 }

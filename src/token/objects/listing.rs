@@ -3,21 +3,22 @@
 use super::result_size::ResultSize;
 use crate::objects::find::matches_readable_attributes;
 use crate::objects::sharing::{self, AccessLookup};
+use crate::objects::size_limit::decrypt_within_limit;
 use crate::objects::trusted;
 use crate::records::login::open_data_key;
 use crate::records::object::DecryptedObject;
-use crate::records::shared_cache::{CachedRecord, MAX_CACHED_RECORDS};
+use crate::records::shared_cache::{CachedRecord, MAX_CACHED_RECORDS, cache_weight};
 use crate::records::user_keys;
 use crate::{Access, Login, MAX_WRITE_ATTEMPTS, Token, policy};
 use cryptoki_sys::*;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Cause, Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
-use strongroom_model::object::{AttributeType, Object, Template, Value, search};
+use strongroom_model::object::{AttributeType, Template, Value, search};
 use strongroom_model::token::{AttributeResults, ObjectPage};
 use strongroom_store::{
     BodyKey, BucketCheck, IndexTerm, ReadRecords, RecordKind, RecordRow, Store, skip_if_tampered,
@@ -28,6 +29,17 @@ const MIN_RECORDS_FOR_BATCH_LOAD: usize = 32;
 
 /// The attributes that many objects share. A template with any other indexed attribute names particular objects.
 const UNSPECIFIC_ATTRIBUTES: [AttributeType; 4] = [CKA_CLASS, CKA_KEY_TYPE, CKA_ISSUER, CKA_APPLICATION];
+
+/// The size of the attribute values from which a service makes a page shorter.
+const MAX_PAGE_BYTES: usize = 16 << 20;
+
+enum PageRows {
+    All(Vec<AttributeResults>),
+    /// The page became too large after about this many objects.
+    TooLarge {
+        fitting: usize,
+    },
+}
 
 /// What a caller is looking for, which decides whether a damaged record may be left out.
 #[derive(Clone, Copy)]
@@ -79,15 +91,15 @@ impl Token {
     }
 
     /// Returns one page of attributes of the matching token objects that the caller may see, in no particular order.
-    /// The page covers at most `limit` objects whose ids are greater than `after`. Nothing is cached. A damaged object
-    /// is logged and skipped, unless the template names it.
+    /// The page covers at most `limit` objects whose ids are greater than `after`, and in a service fewer if they are large.
+    /// Nothing is cached. A damaged object is logged and skipped, unless the template names it.
     pub fn list_objects(
         &self,
         access: Access<'_>,
         template: &Template,
         kinds: &[AttributeType],
         after: Id,
-        limit: usize,
+        mut limit: usize,
     ) -> Result<ObjectPage> {
         let (sharing_attributes, plain) = sharing::split_search_template(template);
         let store = self.refresh_and_get_store()?;
@@ -95,20 +107,28 @@ impl Token {
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let version = store.data_version()?;
             let mut ids = self.find_candidate_ids(&store, access, &plain)?;
-            if after != Id::NONE || ids.len() > limit {
-                ids.retain(|id| *id > after);
-                // Sort only the ids on this page. A token with a million keys has about sixty pages, and sorting all
-                // ids for each page would be wasteful.
+            ids.retain(|id| *id > after || after == Id::NONE);
+            let matches = ids.len();
+            let rows = loop {
                 if ids.len() > limit {
+                    // A token with a million keys has about sixty pages, and sorting all ids for each would be wasteful.
                     ids.select_nth_unstable(limit);
+                    ids.truncate(limit);
                 }
-                let length = limit.min(ids.len());
-                ids[..length].sort_unstable();
-            }
-            page = ObjectPage { remaining: ids.len().saturating_sub(limit), ..ObjectPage::default() };
-            ids.truncate(limit);
-            (page.scanned, page.last) = (ids.len(), ids.last().copied().unwrap_or_default());
-            page.rows = self.read_attribute_rows(&store, access, &plain, &sharing_attributes, kinds, ids)?;
+                match self.read_attribute_rows(
+                    &store,
+                    access,
+                    &plain,
+                    &sharing_attributes,
+                    kinds,
+                    ids.clone(),
+                )? {
+                    PageRows::All(rows) => break rows,
+                    PageRows::TooLarge { fitting } => limit = fitting.min(ids.len() / 2).max(1),
+                }
+            };
+            let last = ids.iter().max().copied().unwrap_or_default();
+            page = ObjectPage { rows, scanned: ids.len(), last, remaining: matches - ids.len() };
             // Retry if the file changed. Otherwise a search by label could find nothing while a concurrent rotation
             // moves that label to another key.
             if template.is_empty() || version == store.data_version()? {
@@ -130,8 +150,9 @@ impl Token {
         sharing_attributes: &Template,
         kinds: &[AttributeType],
         ids: Vec<Id>,
-    ) -> Result<Vec<AttributeResults>> {
-        let mut rows = Vec::new();
+    ) -> Result<PageRows> {
+        let (mut rows, mut visited) = (Vec::new(), 0);
+        let max_bytes = if self.is_application && ids.len() > 1 { MAX_PAGE_BYTES } else { usize::MAX };
         let names = RefCell::new(HashMap::new());
         let name = |id: Id| {
             if let Some(name) = names.borrow().get(&id) {
@@ -147,7 +168,8 @@ impl Token {
             kinds.contains(&CKA_TRUSTED) || template.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
         let mut size = ResultSize::default();
         let search = Search { store, login: access.login, template };
-        store.load_many(RecordKind::Object, ids, &mut |id, row| {
+        let read = store.load_many(RecordKind::Object, ids, &mut |id, row| {
+            visited += 1;
             let Some((row, _)) = search.skip_unless_named(id, row)? else { return Ok(()) };
             let Some(opened) =
                 search.skip_unless_named(id, self.decrypt_row(store, access.login, &row, load_trust))?
@@ -167,9 +189,12 @@ impl Token {
             {
                 rows.push(size.read_row(kinds, read)?);
             }
-            Ok(())
-        })?;
-        Ok(rows)
+            if size.bytes() > max_bytes { Err(Error::BufferTooSmall) } else { Ok(()) }
+        });
+        if size.bytes() > max_bytes {
+            return Ok(PageRows::TooLarge { fitting: visited - 1 });
+        }
+        read.map(|()| PageRows::All(rows))
     }
 
     /// Decrypts records for the caller and passes each to `on_record`, with `None` if it is gone, damaged or not
@@ -210,13 +235,13 @@ impl Token {
         }
         let check = BucketCheck::StoredElements;
         if uncached.len() < MIN_RECORDS_FOR_BATCH_LOAD {
-            let open = |id| {
-                on_record(
-                    id,
-                    search.skip_unless_named(id, self.open_cached_record(store, login, id, check))?.as_ref(),
-                )
-            };
-            return uncached.into_iter().try_for_each(open);
+            for id in std::mem::take(&mut uncached) {
+                match self.open_cached_record(store, login, id, check) {
+                    // The bulk read waits for memory.
+                    Err(error) if error.is(Cause::NoMemoryForObject) => uncached.push(id),
+                    opened => on_record(id, search.skip_unless_named(id, opened)?.as_ref())?,
+                }
+            }
         }
         store.load_many(RecordKind::Object, uncached, &mut |id, stored| {
             let Some((stored, row)) = search.skip_unless_named(id, stored)? else {
@@ -230,7 +255,8 @@ impl Token {
                 .keys
                 .iter()
                 .any(|(grantee, wrapped)| *grantee == opened.grantee && user_keys::is_self_wrapped(wrapped));
-            let cached = CachedRecord { opened, row, has_own_data_key, is_shared: shared.is_some(), check };
+            let (weight, is_shared) = (cache_weight(&stored.record), shared.is_some());
+            let cached = CachedRecord { opened, row, weight, has_own_data_key, is_shared, check };
             on_record(id, Some(&cached))?;
             if let Some(shared) = &shared {
                 shared.insert_if_not_full(&cached);
@@ -260,15 +286,19 @@ impl Token {
         if !policy::may_see(login, true, private) {
             return Ok(None);
         }
-        let body = if private {
+        let object = if private {
             let wrapped = row.keys.iter().find(|(one, _)| *one == grantee);
             let (Some(login), Some((_, wrapped))) = (login, wrapped) else { return Ok(None) };
-            store.decrypt_body(&row.record, BodyKey::Data(&open_data_key(login, header.id, wrapped)?))?
+            decrypt_within_limit(
+                store,
+                &row.record,
+                BodyKey::Data(&open_data_key(login, header.id, wrapped)?),
+            )?
         } else {
-            store.decrypt_body(&row.record, BodyKey::Seal)?
+            decrypt_within_limit(store, &row.record, BodyKey::Seal)?
         };
         let has = |term: &_| Ok(store.row_has_term(row, header.owner, term));
-        let object = trusted::obey_withdrawals(store, Object::decode(&body)?)?;
+        let object = trusted::obey_withdrawals(store, object)?;
         let object = if load_trust { trusted::apply_trust_with(&header, object, has)? } else { object };
         let object = self.apply_restrictions(store, login, &header, object, BucketCheck::StoredElements)?;
         Ok(object.map(|object| DecryptedObject { header, grantee, key: Arc::new(Key::new(object)) }))

@@ -21,6 +21,7 @@ pub(super) mod rotation;
 pub(super) mod sealed;
 pub(crate) mod session_copies;
 pub(crate) mod sharing;
+mod size_limit;
 pub(crate) mod transport_keys;
 pub(super) mod trusted;
 pub(crate) mod trusted_keys;

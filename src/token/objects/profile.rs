@@ -2,13 +2,14 @@
 //! and, in the `fips` build, a CKO_VALIDATION object that names the cryptographic module.
 
 use crate::Token;
+use crate::objects::listing::Search;
 use crate::records::object::public_object_creator;
 use cryptoki_sys::*;
 use std::collections::HashSet;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Template, Value, search};
-use strongroom_store::{BucketCheck, ReadRecords, RecordKind, Store};
+use strongroom_store::{ReadRecords, RecordKind, Store};
 
 const PROFILES: &[(CK_PROFILE_ID, &str)] = &[
     (CKP_BASELINE_PROVIDER, "baseline provider"),
@@ -51,73 +52,90 @@ impl Token {
         let has = |scopes: &[Id], class, id: &Value| {
             find_by_class(&store, scopes, class, Some(id)).map(|found| !found.is_empty())
         };
-        let mut unmatched = Vec::new();
-        for CertifiedId { id, creator } in self.list_certified_ids(&store)? {
-            if has(&[Id::NONE], CKO_PUBLIC_KEY, &id)? || has(&[Id::NONE], CKO_PRIVATE_KEY, &id)? {
-                continue;
-            }
-            if has(&[creator], CKO_PRIVATE_KEY, &id)? {
-                return Ok(false);
-            }
-            unmatched.push(id);
-        }
+        let (mut unmatched, mut conforms) = (Vec::new(), true);
+        self.for_each_certified_id(
+            &store,
+            list_certificates(&store)?,
+            |CertifiedId { record, id, creator }| {
+                if conforms
+                    && !has(&[Id::NONE], CKO_PUBLIC_KEY, id)?
+                    && !has(&[Id::NONE], CKO_PRIVATE_KEY, id)?
+                {
+                    conforms = !has(&[creator], CKO_PRIVATE_KEY, id)?;
+                    unmatched.push(record);
+                }
+                Ok(())
+            },
+        )?;
         // Every search that matches the profile object gets here, and a token may have thousands of users.
-        let scopes = if unmatched.is_empty() { Vec::new() } else { list_scopes_with_private_keys(&store)? };
-        for id in unmatched {
-            if has(&scopes, CKO_PRIVATE_KEY, &id)? {
-                return Ok(false);
-            }
+        if conforms && !unmatched.is_empty() {
+            let scopes = list_scopes_with_private_keys(&store)?;
+            self.for_each_certified_id(&store, unmatched, |CertifiedId { id, .. }| {
+                conforms = conforms && !has(&scopes, CKO_PRIVATE_KEY, id)?;
+                Ok(())
+            })?;
         }
-        Ok(true)
+        Ok(conforms)
     }
 
     /// Returns the private keys of all users that have no public certificate with the same CKA_ID.
     pub fn find_keys_without_certificate(&self) -> Result<Vec<Id>> {
         let store = self.refresh_and_get_store()?;
-        let certificates = self.list_certified_ids(&store)?;
         // Whoever stored a certificate usually has its key. Only a user with other keys needs a search for each ID.
-        let mut settled = HashSet::new();
-        for CertifiedId { id, creator } in &certificates {
-            settled.extend(find_by_class(&store, &[*creator], CKO_PRIVATE_KEY, Some(id))?);
-        }
-        let mut uncertified = Vec::new();
+        let (mut certificates, mut settled) = (Vec::new(), HashSet::new());
+        self.for_each_certified_id(
+            &store,
+            list_certificates(&store)?,
+            |CertifiedId { record, id, creator }| {
+                certificates.push(record);
+                settled.extend(find_by_class(&store, &[creator], CKO_PRIVATE_KEY, Some(id))?);
+                Ok(())
+            },
+        )?;
+        let (mut scopes, mut keys) = (Vec::new(), Vec::new());
         for scope in list_scopes_with_private_keys(&store)? {
-            let keys = find_by_class(&store, &[scope], CKO_PRIVATE_KEY, None)?;
-            if keys.iter().all(|key| settled.contains(key)) {
-                continue;
+            let own = find_by_class(&store, &[scope], CKO_PRIVATE_KEY, None)?;
+            if !own.iter().all(|key| settled.contains(key)) {
+                scopes.push(scope);
+                keys.extend(own);
             }
-            for CertifiedId { id, .. } in &certificates {
-                settled.extend(find_by_class(&store, &[scope], CKO_PRIVATE_KEY, Some(id))?);
-            }
-            uncertified.extend(keys.into_iter().filter(|key| settled.insert(*key)));
         }
-        Ok(uncertified)
+        if !scopes.is_empty() {
+            self.for_each_certified_id(&store, certificates, |CertifiedId { id, .. }| {
+                settled.extend(find_by_class(&store, &scopes, CKO_PRIVATE_KEY, Some(id))?);
+                Ok(())
+            })?;
+        }
+        keys.retain(|key| settled.insert(*key));
+        Ok(keys)
     }
 
-    fn list_certified_ids(&self, store: &Store) -> Result<Vec<CertifiedId>> {
-        let mut ids = Vec::new();
-        for certificate in find_by_class(store, &[Id::NONE], CKO_CERTIFICATE, None)? {
-            let cached = self.open_cached_record(store, None, certificate, BucketCheck::StoredElements);
-            let opened = match cached.map(|found| found.map(|cached| cached.opened)) {
-                // A damaged certificate is logged, and is not visible to any caller.
-                Err(error) if error == Error::DeviceError => {
-                    error.log();
-                    None
-                }
-                other => other?,
-            };
-            let Some(object) = opened.as_ref().map(|opened| opened.key.object()) else { continue };
-            let id = object.get(CKA_ID).filter(|id| id.bytes() != Some(&[]));
-            ids.extend(id.map(|id| CertifiedId { id: id.clone(), creator: public_object_creator(object) }));
-        }
-        Ok(ids)
+    /// Visits those of the public `certificates` that have a CKA_ID, one at a time, because it may be large. A damaged one is
+    /// logged, and is not visible to any caller.
+    fn for_each_certified_id(
+        &self,
+        store: &Store,
+        certificates: Vec<Id>,
+        mut visit: impl FnMut(CertifiedId<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let listing = Search { store, login: None, template: &Template::new() };
+        self.decrypt_records(listing, certificates, &mut |record, cached| {
+            let Some(object) = cached.map(|cached| cached.opened.key.object()) else { return Ok(()) };
+            let Some(id) = object.get(CKA_ID).filter(|id| id.bytes() != Some(&[])) else { return Ok(()) };
+            visit(CertifiedId { record, id, creator: public_object_creator(object) })
+        })
     }
 }
 
 /// The `CKA_ID` of a public certificate, and the user who stored the certificate.
-struct CertifiedId {
-    id: Value,
+struct CertifiedId<'a> {
+    record: Id,
+    id: &'a Value,
     creator: Id,
+}
+
+fn list_certificates(store: &Store) -> Result<Vec<Id>> {
+    find_by_class(store, &[Id::NONE], CKO_CERTIFICATE, None)
 }
 
 /// Returns the indexes that have a private key: `Id::NONE` for public objects, and one for each user.

@@ -16,6 +16,10 @@ pub(super) struct ResultSize {
 }
 
 impl ResultSize {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Reads one object's attributes. Fails with `HostMemory` if the whole result has become too large.
     pub(super) fn read_row(
         &mut self,

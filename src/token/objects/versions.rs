@@ -15,6 +15,35 @@ use strongroom_model::object::family::{KeyFamily, KeyVersion};
 use strongroom_model::object::{Object, Template, Value, version};
 use strongroom_model::token::Handle;
 
+/// The most bytes of other users' objects that a rotation renames. That is about 500 ordinary certificates.
+const MAX_FOREIGN_BYTES: usize = 1 << 20;
+
+/// Collects objects for a rotation to rename. Anybody can store objects that seem to belong to a key. So those of other users
+/// are left out beyond [`MAX_FOREIGN_BYTES`], or they could make the rotation fail for lack of memory.
+pub(super) fn limit_foreign_objects(
+    access: Access<'_>,
+    objects: impl Iterator<Item = Result<DecryptedObject>>,
+) -> Result<Vec<DecryptedObject>> {
+    let (mut kept, mut budget, mut left_out) = (Vec::new(), MAX_FOREIGN_BYTES, 0);
+    for object in objects {
+        let object = object?;
+        let is_own = access.login.is_some_and(|login| source_of(&object).is_stored_by(&login.user));
+        match budget.checked_sub(if is_own { 0 } else { object.key.object().encoded_length() }) {
+            Some(rest) => {
+                budget = rest;
+                kept.push(object);
+            }
+            None => left_out += 1,
+        }
+    }
+    if left_out > 0 {
+        log::warn!(
+            "the rotation does not rename {left_out} objects of other users, because they are too large"
+        );
+    }
+    Ok(kept)
+}
+
 /// Returns a search template for a key's certificates, regardless of CKA_ID. Returns `None` if the key has no
 /// CKA_PUBLIC_KEY_INFO.
 pub(super) fn certificate_search_template(key: &Key) -> Option<Template> {
@@ -227,7 +256,7 @@ impl Token {
         Ok(own)
     }
 
-    /// Returns a private key's certificates, regardless of who imported them.
+    /// Returns a private key's certificates, also those that others have imported, as far as [`limit_foreign_objects`] allows.
     pub(super) fn find_certificates(
         &self,
         access: Access<'_>,
@@ -236,7 +265,7 @@ impl Token {
         let Some(wanted) = certificate_search_template(private) else { return Ok(Vec::new()) };
         let found = self.find(access, &wanted)?;
         let opened = found.into_iter().map(|handle| self.resolve_handle(access, handle));
-        opened.filter_map(|one| one.map(|(found, _)| found).transpose()).collect()
+        limit_foreign_objects(access, opened.filter_map(|one| one.map(|(found, _)| found).transpose()))
     }
 
     /// Returns the caller's public keys and certificates, which are transferred along with these key versions.

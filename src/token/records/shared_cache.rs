@@ -5,6 +5,7 @@
 
 use crate::records::login::Login;
 use crate::records::object::DecryptedObject;
+use cryptoki_sys::{CKO_PRIVATE_KEY, CKO_SECRET_KEY};
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use strongroom_base::error::{Error, Result};
@@ -12,10 +13,25 @@ use strongroom_base::lock::{Mutex, Rank, RwLock};
 use strongroom_crypto::guarded::heap::{self, quota};
 use strongroom_model::Id;
 use strongroom_model::token::Handle;
-use strongroom_store::{BucketCheck, RowId};
+use strongroom_store::{BucketCheck, Record, RowId};
 
-/// Maximum number of decrypted records in a cache, at about 2 KiB each. Other records are decrypted on each use.
+/// The capacity of a cache in ordinary records, which is 128 MiB. Other records are decrypted on each use.
 pub(crate) const MAX_CACHED_RECORDS: usize = 1 << 16;
+/// The memory of an ordinary decrypted record, in bytes.
+const ORDINARY_RECORD_BYTES: usize = 2 << 10;
+/// No algorithm's key weighs more, unless its attributes are unusually long.
+const MAX_WEIGHT_OF_ORDINARY_KEY: usize = 8;
+
+/// Returns how many ordinary records take as much memory as this one does when it is decrypted.
+pub(crate) fn cache_weight(record: &Record) -> usize {
+    1 + record.body.len() / ORDINARY_RECORD_BYTES
+}
+
+/// Returns whether a cache whose records weigh `used` may take one more. A cache must not exhaust an account's quota, so
+/// nothing is added once half of that is in use.
+pub(crate) fn has_capacity(used: usize, record: &CachedRecord) -> bool {
+    used + record.weight <= MAX_CACHED_RECORDS && quota::is_half_unused()
+}
 
 /// The size of a cache, about 1 MiB, from which its memory is returned to the system when it is dropped.
 const MIN_RECORDS_TO_RELEASE: usize = 512;
@@ -25,6 +41,8 @@ const MIN_RECORDS_TO_RELEASE: usize = 512;
 pub(crate) struct CachedRecord {
     pub opened: DecryptedObject,
     pub row: RowId,
+    /// See [`cache_weight`].
+    pub weight: usize,
     /// Whether the object's data key was wrapped by the user who is reading it. If so, that user created the object,
     /// and it cannot have been given to them by another user. False for a public object.
     pub(crate) has_own_data_key: bool,
@@ -32,6 +50,15 @@ pub(crate) struct CachedRecord {
     pub(crate) is_shared: bool,
     /// How the record and its restrictions were verified. The weaker check only serves to find and describe the object.
     pub(crate) check: BucketCheck,
+}
+
+impl CachedRecord {
+    /// Such a key is cached even if memory is short, because it counts its nonces.
+    pub(crate) fn is_ordinary_key_in_use(&self) -> bool {
+        self.check == BucketCheck::AllRecords
+            && self.weight <= MAX_WEIGHT_OF_ORDINARY_KEY
+            && matches!(self.opened.key.class(), CKO_SECRET_KEY | CKO_PRIVATE_KEY)
+    }
 }
 
 /// The shared caches of all users who are logged in to a token.
@@ -98,22 +125,46 @@ pub(crate) struct CacheContents {
     pub current: Option<(FilePosition, i64)>,
     /// Incremented whenever `current` moves to another position.
     pub generation: u64,
-    pub records: HashMap<Id, CachedRecord>,
+    records: HashMap<Id, CachedRecord>,
+    /// The sum of the records' weights.
+    weight: usize,
     pub handles: HandleDirectory,
 }
 
 impl CacheContents {
-    /// Caches a record, and charges it to the calling account. The account cannot free it while another one uses the
-    /// cache, so nothing is cached once half of its quota is in use.
+    pub(crate) fn get(&self, id: Id) -> Option<&CachedRecord> {
+        self.records.get(&id)
+    }
+
+    /// Caches a record if it fits, and charges it to the calling account.
     pub(crate) fn insert(&mut self, record: &CachedRecord) {
-        if self.records.len() < MAX_CACHED_RECORDS
-            && quota::is_half_unused()
-            && self.records.try_reserve(1).is_ok()
-        {
-            let cached = self.records.entry(record.opened.header.id).or_insert_with(|| record.clone());
-            if cached.check < record.check {
-                *cached = record.clone();
-            }
+        let id = record.opened.header.id;
+        let is_better = self.get(id).is_none_or(|cached| cached.check < record.check);
+        if is_better && has_capacity(self.weight, record) && self.records.try_reserve(1).is_ok() {
+            self.remove(id);
+            self.weight += record.weight;
+            self.records.insert(id, record.clone());
+        }
+    }
+
+    pub(crate) fn remove(&mut self, id: Id) {
+        self.weight -= self.records.remove(&id).map_or(0, |removed| removed.weight);
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.records.clear();
+        self.weight = 0;
+    }
+
+    /// Evicts every other record if the cache is too full for this one.
+    pub(crate) fn evict_if_full(&mut self, record: &CachedRecord) {
+        if self.weight + record.weight > MAX_CACHED_RECORDS {
+            let mut stays = false;
+            self.records.retain(|_, _| {
+                stays = !stays;
+                stays
+            });
+            self.weight = self.records.values().map(|cached| cached.weight).sum();
         }
     }
 }

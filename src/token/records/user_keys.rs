@@ -15,7 +15,9 @@ use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::{Secret, argon2id, derive, hpke, random};
 use strongroom_model::Id;
 use strongroom_model::config::KdfCost;
+use strongroom_model::generated_password::is_generated;
 use strongroom_model::second_factor::Credential;
+use strongroom_model::token::Role;
 
 const NONCE_LENGTH: usize = 12;
 const GCM_TAG_LENGTH: usize = 16;
@@ -103,11 +105,35 @@ pub struct KdfParams {
     pub second_factor: Option<FactorVerifier>,
 }
 
+/// Begins the salt of a generated password. Earlier releases see an ordinary salt.
+const SALT_OF_GENERATED: &[u8] = b"random";
+
 impl KdfParams {
     pub(crate) fn with_random_salt(cost: KdfCost) -> Result<KdfParams> {
         let mut salt = [0; 16];
         random::fill(&mut salt)?;
         Ok(KdfParams { salt, memory_kib: cost.memory_kib, passes: cost.passes, second_factor: None })
+    }
+
+    /// Chooses the parameters of a new password. A crypto user's generated one is too long to guess.
+    pub(crate) fn for_password(role: Role, password: &[u8], configured: KdfCost) -> Result<KdfParams> {
+        if role != Role::User || !is_generated(password) {
+            return KdfParams::with_random_salt(configured);
+        }
+        let mut params = KdfParams::with_random_salt(KdfCost::MIN)?;
+        params.salt[..SALT_OF_GENERATED.len()].copy_from_slice(SALT_OF_GENERATED);
+        Ok(params)
+    }
+
+    /// Returns the parameters with which a login tries `credential`. An ordinary password cannot match a generated one, but
+    /// its hash is stored as a failure. It may be a person's, typed under a program's name, so it gets the configured cost.
+    pub(crate) fn for_attempt(self, credential: &[u8], configured: KdfCost) -> KdfParams {
+        let is_of_generated =
+            self.salt.starts_with(SALT_OF_GENERATED) && self.memory_kib == KdfCost::MIN.memory_kib;
+        match is_of_generated && !is_generated(Credential::parse(credential).password) {
+            true => KdfParams { memory_kib: configured.memory_kib, passes: configured.passes, ..self },
+            false => self,
+        }
     }
 
     /// Derives the user's KEK from an encoded [`Credential`]. Slow by design. `pepper` is a secret of the token. Fails with

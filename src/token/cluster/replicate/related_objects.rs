@@ -179,11 +179,16 @@ impl Token {
             let kind = version::pair_identifying_attribute(opened.key.key_type());
             (kind, Value::Bytes(opened.key.object().bytes(kind).to_vec()))
         });
-        let mut objects =
+        let public_keys =
             self.find_and_decrypt_token_objects(access, CKO_PUBLIC_KEY, public_value.as_ref())?;
-        objects.retain(|public_key| owner_of(public_key) == key.owner());
-        objects.extend(self.find_and_decrypt_token_objects(access, CKO_CERTIFICATE, None)?);
-        objects.retain(|object| key.has_public_key_of(&store, object.key.object()));
+        let mut objects = Vec::new();
+        for object in public_keys.chain(self.find_and_decrypt_token_objects(access, CKO_CERTIFICATE, None)?) {
+            let object = object?;
+            let may_belong = object.key.class() == CKO_CERTIFICATE || owner_of(&object) == key.owner();
+            if may_belong && key.has_public_key_of(&store, object.key.object()) {
+                objects.push(object);
+            }
+        }
         Ok(objects)
     }
 

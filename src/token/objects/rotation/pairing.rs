@@ -31,6 +31,7 @@ impl Token {
         let all_scopes = list_scopes_with_private_keys(&store)?;
         let mut mismatched = Vec::new();
         for decrypted in self.find_and_decrypt_token_objects(ANONYMOUS_ACCESS, CKO_CERTIFICATE, None)? {
+            let decrypted = decrypted?;
             let certificate = decrypted.key.object();
             if certificate.bytes(CKA_PUBLIC_KEY_INFO).is_empty() {
                 continue;
@@ -66,18 +67,19 @@ impl Token {
         Ok(mismatched)
     }
 
-    /// Returns the visible token objects of a class, optionally filtered by one attribute.
-    pub(crate) fn find_and_decrypt_token_objects(
-        &self,
-        access: Access<'_>,
+    /// Decrypts the visible token objects of a class one by one, optionally filtered by one attribute. Other users choose
+    /// the number and the size of public objects, so the caller keeps only those that it needs.
+    pub(crate) fn find_and_decrypt_token_objects<'a>(
+        &'a self,
+        access: Access<'a>,
         class: u64,
         attribute: Option<&(AttributeType, Value)>,
-    ) -> Result<Vec<DecryptedObject>> {
+    ) -> Result<impl Iterator<Item = Result<DecryptedObject>> + use<'a>> {
         let mut template = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_TOKEN, Value::Bool(true))];
         template.extend(attribute.cloned());
         let resolved =
-            self.find(access, &template)?.into_iter().map(|handle| self.resolve_handle(access, handle));
-        resolved.filter_map(|result| result.map(|(found, _)| found).transpose()).collect()
+            self.find(access, &template)?.into_iter().map(move |handle| self.resolve_handle(access, handle));
+        Ok(resolved.filter_map(|result| result.map(|(found, _)| found).transpose()))
     }
 
     fn find_private_key_records(
@@ -106,10 +108,14 @@ impl Token {
         let keys = self.find_private_key_records(store, scopes, name)?;
         // The blind index has no public value for post-quantum keys, so compare their public key objects instead.
         if keys.is_empty() || extract_public_key_attribute(certificate).is_none() {
-            let public_keys =
-                self.find_and_decrypt_token_objects(ANONYMOUS_ACCESS, CKO_PUBLIC_KEY, Some(name))?;
-            let is_certified = |key: &DecryptedObject| is_same_key(certificate, key.key.object());
-            return Ok(!public_keys.is_empty() && !public_keys.iter().any(is_certified));
+            let mut has_keys = false;
+            for key in self.find_and_decrypt_token_objects(ANONYMOUS_ACCESS, CKO_PUBLIC_KEY, Some(name))? {
+                if is_same_key(certificate, key?.key.object()) {
+                    return Ok(false);
+                }
+                has_keys = true;
+            }
+            return Ok(has_keys);
         }
         let (certified, others): (Vec<_>, Vec<_>) =
             keys.into_iter().partition(|key| key.has_public_key_of(store, certificate));
@@ -126,9 +132,12 @@ impl Token {
         let subject = certificate.bytes(CKA_SUBJECT);
         let is_issued =
             |other: &Object| other.bytes(CKA_ISSUER) == subject && other.bytes(CKA_SUBJECT) != subject;
-        let certificates_with_same_name =
-            self.find_and_decrypt_token_objects(ANONYMOUS_ACCESS, CKO_CERTIFICATE, Some(name))?;
-        Ok(certificates_with_same_name.iter().any(|other| is_issued(other.key.object())))
+        for other in self.find_and_decrypt_token_objects(ANONYMOUS_ACCESS, CKO_CERTIFICATE, Some(name))? {
+            if is_issued(other?.key.object()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 

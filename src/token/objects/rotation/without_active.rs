@@ -9,6 +9,7 @@ use super::{
 };
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
+use crate::objects::versions::limit_foreign_objects;
 use crate::policy::{self, Operation, attacks};
 use crate::records::object::DecryptedObject;
 use crate::transaction::WriteDurability;
@@ -194,22 +195,16 @@ impl Token {
         key: &Object,
         public: Option<&Object>,
     ) -> Result<Vec<DecryptedObject>> {
-        let with_id = |class| -> Result<Vec<DecryptedObject>> {
-            let id = key.bytes(CKA_ID);
-            let template = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_ID, Value::Bytes(id.to_vec()))];
-            let handles = if id.is_empty() { Vec::new() } else { self.find(access, &template)? };
-            handles
-                .into_iter()
-                .filter_map(|object| self.resolve_handle(access, object).map(|(found, _)| found).transpose())
-                .collect()
-        };
+        let id = (CKA_ID, Value::Bytes(key.bytes(CKA_ID).to_vec()));
+        let with_id = |class| self.find_and_decrypt_token_objects(access, class, Some(&id));
         let mut orphans =
             public.map(|public| self.find_key_versions(access, public)).transpose()?.unwrap_or_default();
         // If another private key has this `CKA_ID`, the public objects with that id may belong to it, so they are not
         // treated as orphans.
-        let is_id_free = with_id(CKO_PRIVATE_KEY)?.is_empty();
+        let is_id_free =
+            !key.bytes(CKA_ID).is_empty() && with_id(CKO_PRIVATE_KEY)?.next().transpose()?.is_none();
         if is_id_free {
-            orphans.extend(with_id(CKO_PUBLIC_KEY)?);
+            orphans.extend(limit_foreign_objects(access, with_id(CKO_PUBLIC_KEY)?)?);
         }
         orphans.retain(|object| {
             !version::is_retired(object.key.object())
@@ -220,7 +215,7 @@ impl Token {
             orphans.extend(self.find_certificates(access, &orphan.key)?);
         }
         if is_id_free {
-            orphans.extend(with_id(CKO_CERTIFICATE)?);
+            orphans.extend(limit_foreign_objects(access, with_id(CKO_CERTIFICATE)?)?);
         }
         orphans.sort_by_key(|object| object.header.id);
         orphans.dedup_by_key(|object| object.header.id);
