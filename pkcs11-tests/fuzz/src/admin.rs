@@ -281,7 +281,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     |session| _ = (session.rotate_routinely(key("generic")), session.affected_versions(key("generic"))),
     |session| _ = (session.public_keys_of(key("ec")), session.predecessor(key("ec"))),
     |session| _ = (session.change_one_version(), session.is_certified(key("ec"))),
-    |session| _ = session.change_all_versions(),
+    |session| _ = (session.change_all_versions(), session.padded_labels("aes".to_owned())),
     |session| encrypt(session, CKM_AES_CBC_PAD, Params::Iv(vec![3; 16]), "aes"),
     |session| encrypt(session, CKM_AES_CTR, Params::Ctr { counter_bits: 32, block: [3; 16] }, "aes"),
     |session| {

@@ -5,7 +5,9 @@ use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::keys::{bytes, number, yes};
-use pkcs11_tests::{PIN, RW, SO_PIN, call, check};
+use pkcs11_tests::network::load_client_module;
+use pkcs11_tests::service::Service;
+use pkcs11_tests::{PIN, RW, SO_PIN, call, cheap_config, check};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -143,6 +145,28 @@ fn keys_with_unusual_labels_can_be_selected_and_listed() {
     assert!(list.contains(&"l".repeat(3000)), "a label is shown whole");
     let lines: Vec<_> = list.lines().filter(|line| line.contains("secret")).map(str::len).collect();
     assert!(lines.len() == 3 && lines.iter().filter(|length| **length < 200).count() == 2, "{lines:?}");
+}
+
+/// Programs in C often store a whole buffer as a label.
+#[test]
+fn labels_with_padding_or_escapes_are_found_on_the_file_and_at_a_service() {
+    let (_directory, config) = cheap_config();
+    cli::run_for_json(&config, &["init"]);
+    let service = Service::start(&config);
+    let module = load_client_module(&service.client);
+    let session = module.user();
+    let padded = |name: &str, zeros| [name.as_bytes(), &vec![0; zeros]].concat();
+    let labels = [("a", padded("a", 1)), ("b", padded("b", 255)), ("c\u{fffd}", b"c\xff".to_vec())];
+    for (_, label) in &labels {
+        let template = [yes(CKA_TOKEN), bytes(CKA_LABEL, label), number(CKA_VALUE_LEN, 32)];
+        module.generate(session, CKM_AES_KEY_GEN, &template).expect("key");
+    }
+    for config in [&config, &service.client] {
+        for (name, _) in &labels {
+            cli::run_for_json(config, &["key", "info", name]);
+        }
+        cli::run_expecting_failure(config, &["key", "info", "c"]);
+    }
 }
 
 /// `default_officer` and `default_user` in the configuration become user names, so they are validated in the same way.

@@ -198,7 +198,7 @@ pub(crate) fn resolve_printed_values(
         let printed = String::from_utf8_lossy(term.1.bytes().unwrap_or_default()).into_owned();
         let stored = match bytes {
             Some(bytes) => Some(Value::Bytes(bytes)),
-            None => names::labels_printed_as(session, &printed, Vec::new())?.pop(),
+            None => names::labels_printed_as(session, &printed)?.pop(),
         };
         term.1 = stored.unwrap_or_else(|| term.1.clone());
     }

@@ -80,16 +80,21 @@ pub fn argument(name: &str) -> String {
     quoted(Path::new(&escape_label(name)))
 }
 
-/// Returns the stored labels that print as `name` but are not byte-for-byte equal to it, among the objects that match
-/// `terms`. Such labels contain trailing zero bytes, escaped characters or invalid UTF-8.
-pub fn labels_printed_as(session: &Session, name: &str, terms: Template) -> Result<Vec<Value>, Failure> {
+/// Returns the stored labels that print as `name` but are not byte-for-byte equal to it. Such labels
+/// contain trailing zero bytes, escaped characters or invalid UTF-8.
+pub fn labels_printed_as(session: &Session, name: &str) -> Result<Vec<Value>, Failure> {
+    if !name.contains(['\\', char::REPLACEMENT_CHARACTER])
+        && let Some(labels) = session.padded_labels(name)?
+    {
+        return Ok(labels.into_iter().map(Value::Bytes).collect());
+    }
     let is_printed_as_name = |label: &[u8]| {
         let text = String::from_utf8_lossy(label);
         let is_padded = text.strip_prefix(name).is_some_and(|rest| rest.bytes().all(|byte| byte == 0));
         label != name.as_bytes()
             && (is_padded || error::printable(&text) == name || escape_label(&text) == name)
     };
-    let labels = session.list(terms, [CKA_LABEL], usize::MAX)?.0;
+    let labels = session.list(Template::new(), [CKA_LABEL], usize::MAX)?.0;
     let mut labels: Vec<_> = labels.into_iter().flatten().flatten().collect();
     labels.retain(|label| label.bytes().is_some_and(is_printed_as_name));
     labels.sort_by(|a, b| a.bytes().cmp(&b.bytes()));
@@ -103,14 +108,9 @@ pub(crate) fn find_by_printed_label(
     name: &str,
     classes: &[u64],
 ) -> Result<Vec<Handle>, Failure> {
-    let mut found = Vec::new();
-    for class in classes {
-        let class_term = (CKA_CLASS, Value::Ulong(*class));
-        for label in labels_printed_as(session, name, vec![class_term.clone()])? {
-            found.extend(session.find(vec![(CKA_LABEL, label), class_term.clone()])?);
-        }
-    }
-    Ok(found)
+    let labels = labels_printed_as(session, name)?;
+    let templates = labels.into_iter().flat_map(|label| for_each_class(&[(CKA_LABEL, label)], classes));
+    Ok(session.find_each(templates)?.concat())
 }
 
 /// A map from `CKA_ID` to label for all certificates visible to the user. It is read once and reused for a whole key

@@ -190,6 +190,10 @@ fn unknown_enrolment(_: &dyn Calls, _certificate: Vec<u8>) -> Result<Option<Enro
     Ok(None)
 }
 
+fn no_index_of_padding(_: &dyn Calls, _name: String) -> Result<Option<Vec<Vec<u8>>>> {
+    Ok(None)
+}
+
 /// An older service cannot open a token in which anybody has a second factor.
 fn no_second_factor(_: &dyn Calls, _name: String) -> Result<Option<SecondFactorStatus>> {
     Ok(None)
@@ -242,6 +246,10 @@ calls! {
 
     /// Handles of all matching objects that the user may see.
     Reads fn find as "find"(template as "template": Template) -> Vec<Handle>;
+
+    /// Returns the labels of visible objects that consist of `name` and up to 255 zero bytes, without examining other
+    /// objects. `None` if the service is too old for that.
+    Reads fn padded_labels as "padded_labels"(name as "name": String) -> Option<Vec<Vec<u8>>>, else no_index_of_padding;
 
     /// Reads attributes of an object. Returns one result per attribute type, in the order of `attribute_types`.
     Reads fn attributes as "attributes"(object as "object": Handle, attribute_types as "kinds": Vec<AttributeType>) -> AttributeResults;

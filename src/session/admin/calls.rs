@@ -97,6 +97,13 @@ impl Calls for LocalSession {
         self.token()?.search_with_catch_up(&template, search, Vec::is_empty)
     }
 
+    fn padded_labels(&self, name: String) -> Result<Option<Vec<Vec<u8>>>> {
+        // For a longer name, the caller examines all labels instead.
+        const MAX_LENGTH: usize = 4096;
+        let find = || self.run_with_access(|token, access| token.find_padded_labels(access, name.as_bytes()));
+        (name.len() <= MAX_LENGTH).then(find).transpose()
+    }
+
     fn attributes(&self, object: Handle, kinds: Vec<AttributeType>) -> Result<AttributeResults> {
         let mut values =
             self.run_with_access(|token, access| token.attributes_for_command(access, object, &kinds))?;

@@ -149,6 +149,25 @@ impl Token {
         Ok(handles)
     }
 
+    /// Returns the labels of visible token objects that consist of `name` and 1 to 255 zero bytes.
+    pub fn find_padded_labels(&self, access: Access<'_>, name: &[u8]) -> Result<Vec<Vec<u8>>> {
+        let store = self.refresh_and_get_store()?;
+        let scopes: Vec<Id> = [Id::NONE].into_iter().chain(access.login.map(|login| login.user)).collect();
+        let mut found = Vec::new();
+        for zeros in 1..=u8::MAX {
+            let label = [name, &vec![0; zeros.into()]].concat();
+            let template = vec![(CKA_LABEL, Value::Bytes(label.clone()))];
+            // The index is asked first, because a search may also examine all restored keys.
+            let terms = search::search_terms_for_template(&template);
+            if !store.find_ids(RecordKind::Object, &scopes, &terms)?.is_empty()
+                && !self.find(access, &template)?.is_empty()
+            {
+                found.push(label);
+            }
+        }
+        Ok(found)
+    }
+
     /// All records that the caller may see. They are not decrypted: that would be slow in a large token, and a damaged
     /// record is reported when it is used.
     fn list_visible_records(&self, access: Access<'_>) -> Result<SearchResults> {
