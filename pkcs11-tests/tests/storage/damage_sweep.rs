@@ -220,6 +220,14 @@ fn a_damaged_log_is_backed_up_restored_and_accepted_without_hiding_an_entry() {
 }
 
 #[test]
+fn the_newest_entries_are_listed_without_reading_older_ones() {
+    let site = Site::new();
+    site.flip(AUDIT_ENTRY);
+    assert_eq!(site.run("audit list --json --last 2").lines().count(), 2);
+    assert_contains(&site.fail("audit list --last 100"), "entry 4");
+}
+
+#[test]
 fn a_backup_is_refused_if_its_restore_would_be() {
     let site = Site::new();
     site.execute_sql("DELETE FROM audit WHERE sequence <= 3");

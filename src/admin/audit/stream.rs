@@ -21,24 +21,18 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 impl Execute<ListAuditEntries> for Host<'_> {
     fn execute(&mut self, request: ListAuditEntries) -> Result<(), Failure> {
         let filter = build_filter(self, request.selection)?;
-        let (mut stream, mut namesakes) = (EntryStream::new(self), BTreeSet::new());
-        let (mut newest, mut has_match) = (VecDeque::new(), false);
-        let read = stream.send_selected(1..=u64::MAX, |entry| {
+        let log = self.token.audit_log_range().map_err(build_read_error)?;
+        let (mut stream, mut namesakes, mut has_match) = (EntryStream::new(self), BTreeSet::new(), false);
+        let mut select = |entry: &AuditEntry| {
             namesakes.extend(filter.user.as_ref().and_then(|named| find_namesake(named, entry)));
             let is_match = filter.matches(entry);
             has_match |= is_match;
-            let Some(last) = request.last.filter(|_| is_match) else { return is_match };
-            // Only the numbers are kept, and the entries are read again afterwards.
-            newest.push_back(entry.sequence);
-            if newest.len() > last {
-                newest.pop_front();
-            }
-            false
-        });
-        if let (Some(first), Some(last)) = (newest.front(), newest.back()) {
-            stream.send_selected(*first..=*last, |entry| filter.matches(entry))?;
+            is_match
+        };
+        match request.last {
+            Some(count) => stream.send_newest(log, count, select)?,
+            None => stream.send_selected(1..=u64::MAX, &mut select).map(drop)?,
         }
-        read?;
         if !has_match && let Some(user) = filter.user.as_ref().filter(|user| user.ids.is_empty()) {
             self.notice(format!("Neither the token nor its audit log has a user {}.", user.name));
         }
@@ -197,6 +191,53 @@ impl<'a, 'host> EntryStream<'a, 'host> {
             self.flush()?;
         }
         read.map_err(build_read_error)
+    }
+
+    /// Sends the newest `count` entries of `log` that `select` accepts. It looks for them from the end, in windows that
+    /// double in size, and keeps only their numbers. If it meets damage, it sends the newest ones before the first damage.
+    fn send_newest(
+        &mut self,
+        log: RangeInclusive<u64>,
+        count: usize,
+        mut select: impl FnMut(&AuditEntry) -> bool,
+    ) -> Result<(), Failure> {
+        let (mut newest, mut end, mut length) = (VecDeque::new(), *log.end(), count.max(1) as u64);
+        let read = loop {
+            let start = end.saturating_sub(length - 1).max(*log.start());
+            let (older, read) = self.find_newest(start..=end, count - newest.len(), &mut select);
+            if read.is_err() {
+                let (before_damage, read) = self.find_newest(1..=u64::MAX, count, &mut select);
+                newest = before_damage;
+                break read;
+            }
+            older.into_iter().rev().for_each(|sequence| newest.push_front(sequence));
+            if newest.len() == count || start <= *log.start() {
+                break read;
+            }
+            (end, length) = (start - 1, length.saturating_mul(2));
+        };
+        if let (Some(first), Some(last)) = (newest.front(), newest.back()) {
+            self.send_selected(*first..=*last, select)?;
+        }
+        read
+    }
+
+    /// Returns the numbers of the last `count` entries of `range` that `select` accepts, as far as it can be read.
+    fn find_newest(
+        &mut self,
+        range: RangeInclusive<u64>,
+        count: usize,
+        mut select: impl FnMut(&AuditEntry) -> bool,
+    ) -> (VecDeque<u64>, Result<(), Failure>) {
+        let mut newest = VecDeque::new();
+        let read = self.send_selected(range, |entry| {
+            newest.extend(select(entry).then_some(entry.sequence));
+            if newest.len() > count {
+                newest.pop_front();
+            }
+            false
+        });
+        (newest, read.map(drop))
     }
 
     fn keep_alive(&mut self) -> Result<(), Failure> {
