@@ -7,6 +7,8 @@ pub mod groups;
 mod tests;
 
 use super::{Secret, power};
+use num_bigint::BigUint;
+use num_modular::ModularSymbols;
 use strongroom_base::error::{Error, Result};
 
 /// The size of a private key in bits: more than twice the security strength of the largest group (SP 800-56A
@@ -53,14 +55,10 @@ impl Group {
     /// (SP 800-56A §5.6.2.3.1). The value may have any length.
     pub fn validate_public(&self, public: &[u8]) -> Result<()> {
         let public = self.trim_if_in_range(public, 1).ok_or(Error::PublicKeyInvalid)?;
-        // Compute the subgroup order q = (p - 1) / 2. Because p is odd, this is p shifted right by one bit.
-        let mut carry = 0;
-        let half = |byte: &u8| std::mem::replace(&mut carry, byte << 7) | byte >> 1;
-        let order: Vec<u8> = self.0.iter().map(half).collect();
-        let [rest @ .., 1] = &power::power(public, &order, &self.0)?[..] else {
-            return Err(Error::PublicKeyInvalid);
-        };
-        if rest.iter().all(|byte| *byte == 0) { Ok(()) } else { Err(Error::PublicKeyInvalid) }
+        // Modulo a safe prime, that subgroup consists of the squares. Both numbers are public.
+        let is_square =
+            BigUint::from_bytes_be(public).checked_jacobi(&BigUint::from_bytes_be(&self.0)) == Some(1);
+        if is_square { Ok(()) } else { Err(Error::PublicKeyInvalid) }
     }
 
     /// Computes the shared secret, which is as long as the prime. Returns `PublicKeyInvalid` if the peer's value fails

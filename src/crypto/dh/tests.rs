@@ -37,3 +37,29 @@ fn both_implementations_agree() {
         assert_eq!(power::power(&[7], &ours, &odd), portable::power::power(&[7], &ours, &odd));
     }
 }
+
+/// SP 800-56A defines the check by an exponentiation.
+#[test]
+fn the_check_of_a_peer_agrees_with_its_definition() {
+    for prime in groups::all() {
+        let group = Group::new(&prime, &[2]).unwrap();
+        let mut carry = 0;
+        let order: Vec<u8> =
+            prime.iter().map(|byte| std::mem::replace(&mut carry, byte << 7) | byte >> 1).collect();
+        let mut verdicts = Vec::new();
+        for number in 0..if prime.len() == 256 { 200 } else { 4 } {
+            let length = [prime.len(), 1 + 37 * number % prime.len()][number % 2];
+            let blocks = (0u8..).flat_map(|block| crate::Hash::Sha512.digest(&[number as u8, block]));
+            let peer: Vec<u8> = std::iter::once(0x7f).chain(blocks).take(length).collect();
+            let is_in_subgroup = strip_leading_zeros(&power::power(&peer, &order, &prime).unwrap()) == [1];
+            assert_eq!(
+                group.validate_public(&peer).is_ok(),
+                is_in_subgroup,
+                "{} bytes, {number}",
+                prime.len()
+            );
+            verdicts.push(is_in_subgroup);
+        }
+        assert!(prime.len() > 256 || verdicts.contains(&true) && verdicts.contains(&false));
+    }
+}
