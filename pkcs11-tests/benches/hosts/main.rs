@@ -1,7 +1,7 @@
 //! `ci/bench hosts`: measures the speed-up from a second host, the overhead of TLS and of the latency histogram, the rate of
 //! an open key, the failover time when a host dies, and how a host copes with a burst of new clients.
 //!
-//! Usage: `hosts [--quick]`. `ONLY=histogram` and `ONLY=opening` select one measurement.
+//! Usage: `hosts [--quick]`. `ONLY=histogram`, `ONLY=opening` and `ONLY=tls` select one measurement.
 //! `STRONGROOM_MODULE` names the module; the `strongroom` command must be in the same directory. The two sides of a
 //! ratio are interleaved, as [`pkcs11_tests::statistics`] describes.
 
@@ -66,7 +66,7 @@ fn measure_tls_overhead(site: &Deployment, settings: RunSettings, targets: &mut 
     let [socket, tls] =
         interleave(settings.rounds, |index| signers[index].measure_signing_rate(1, settings.time));
     println!("  {:.0} per second over the socket, and {:.0} over TLS", socket.median(), tls.median());
-    targets.check("Signing rate over TLS, relative to the socket", tls.ratio_to(&socket), AtLeast(0.7));
+    targets.check("Signing rate over TLS, relative to the socket", tls.ratio_to(&socket), AtLeast(0.8));
 
     let both = [std::process::id(), host.service().pid()];
     let used = || both.into_iter().map(|pid| process_cpu_time(pid).expect("a process")).sum::<Duration>();
@@ -84,7 +84,7 @@ fn measure_tls_overhead(site: &Deployment, settings: RunSettings, targets: &mut 
     targets.check(
         "CPU time of a signature over TLS, relative to the socket",
         tls.ratio_to(&socket),
-        AtMost(1.3),
+        AtMost(1.25),
     );
 }
 
@@ -228,6 +228,10 @@ fn main() -> ExitCode {
         return targets.finish();
     }
     let site = Deployment::new();
+    if only == "tls" {
+        measure_tls_overhead(&site, settings, &mut targets);
+        return targets.finish();
+    }
     measure_histogram_overhead(&site, settings, &mut targets);
     if only == "histogram" {
         return targets.finish();

@@ -42,6 +42,9 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     ("C_Sign", 204_000),
     ("C_EncryptInit", 19_250),
     ("C_Encrypt", 5_340),
+    ("C_DigestInit", 3_790),
+    ("C_Digest", 10_160),
+    ("C_GenerateRandom", 4_390),
     ("C_FindObjectsInit", 190_000),
     ("C_FindObjects", 12_060),
     ("C_OpenSession", 4_860),
@@ -64,7 +67,7 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
 
 /// The workload that callgrind measures, run as a child process:
 ///
-/// * P-256 signing, AES-GCM of 64 bytes, a search by label, and opening and closing sessions;
+/// * P-256 signing, AES-GCM and SHA-256 of 64 bytes, 32 random bytes, a search by label, and opening and closing sessions;
 /// * creating, unwrapping, deriving (HKDF), encapsulating and destroying session keys;
 /// * repeated logins, token key generation, and repeated AES-GCM with one key.
 #[test]
@@ -95,6 +98,9 @@ fn work() {
         assert_eq!(call!(module, C_EncryptInit, session, &mut gcm, aes), CKR_OK);
         let (data, out) = (plain.as_mut_ptr(), sealed.as_mut_ptr());
         assert_eq!(call!(module, C_Encrypt, session, data, 64, out, &mut length), CKR_OK);
+        assert_eq!(call!(module, C_DigestInit, session, &mut mechanism(CKM_SHA256)), CKR_OK);
+        assert_eq!(call!(module, C_Digest, session, data, 64, out, &mut 32), CKR_OK);
+        assert_eq!(call!(module, C_GenerateRandom, session, out, 32), CKR_OK);
         assert_eq!(module.find(session, std::slice::from_ref(&label)).expect("a search").len(), 1);
         let made = module.create(session, &secret).expect("a secret");
         module.destroy(session, made).expect("C_DestroyObject");
