@@ -10,7 +10,6 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::Secret;
 use strongroom_crypto::guarded::heap;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
@@ -60,9 +59,7 @@ impl LocalSession {
 
     fn confirm_password(&self, password: &[u8]) -> Result<()> {
         let login = self.current_login()?.ok_or(Error::UserNotLoggedIn)?;
-        // A PIN may have the form `NAME:PASSWORD`. Always add the name, so that a colon in the password is not mistaken
-        // for the separator.
-        let pin = Secret::from([login.name.as_bytes(), b":", password].concat());
+        let pin = self.token()?.format_pin(&login.name, password);
         self.library.login(self.session()?, CKU_CONTEXT_SPECIFIC, None, &pin)
     }
 

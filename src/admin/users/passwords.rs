@@ -56,8 +56,7 @@ impl Execute<ChangePassword> for Host<'_> {
     fn execute(&mut self, ChangePassword { current, password, end_logins }: ChangePassword) -> CommandResult {
         let login = self.acting()?;
         let name = &login.name;
-        // Prefix the password with `name:`, so that a colon inside the password is not mistaken for the separator.
-        let named = |password: &Secret| Secret::from([name.as_bytes(), b":", password].concat());
+        let named = |password: &Secret| self.token.format_pin(name, password);
         let ended = self
             .library
             .change_password(self.session, &named(&current), &named(&password), end_logins)

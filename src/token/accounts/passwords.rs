@@ -65,6 +65,15 @@ impl Token {
         Some((&pin[..colon], &pin[colon + 1..]))
     }
 
+    /// Returns the PIN of a user with this password. It names the user, so that a colon inside the password is not mistaken
+    /// for the separator, except in the drop-in.
+    pub fn format_pin(&self, user: &str, password: &[u8]) -> Secret {
+        match self.config.drop_in {
+            Some(_) => Secret::from(password),
+            None => Secret::from([user.as_bytes(), b":", password].concat()),
+        }
+    }
+
     pub(super) fn strip_user_name<'a>(&self, pin: &'a [u8], user: &str) -> &'a [u8] {
         self.split_at_colon(pin)
             .filter(|(name, _)| *name == user.as_bytes())
