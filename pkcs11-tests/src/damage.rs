@@ -47,7 +47,7 @@ pub const CELLS: [Cell; 32] = [
     cell("keys", "wrapped", "object = ID"),
     cell("keys", "object", "object = ID"),
     cell("terms", "term", "object = ID"),
-    cell("terms", "object", "term = (SELECT min(term) FROM terms WHERE object = ID)"),
+    cell("terms", "object", "object = ID AND term = (SELECT min(term) FROM terms WHERE object = ID)"),
     RESTRICTIONS,
     cell("records", "id", "owner = x'ffffffffffffffffffffffffffffffff'"),
     LOCKED_USER,
