@@ -15,7 +15,7 @@ use strongroom_protocol::admin::requests::service::{
 pub(crate) enum ClientCommand {
     Invite(ClientInvite),
     Join(JoinAsClient),
-    /// On a client, show which hosts respond, and their latency.
+    /// On a client, show which hosts respond, their latency, and the key exchange.
     Status(ShowService),
     List(ShowClients),
     Renew(Renew),

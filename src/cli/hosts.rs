@@ -31,6 +31,7 @@ pub(crate) struct HostHealth {
     availability: Option<Availability>,
     /// The round-trip time of a trivial call.
     round_trip: Duration,
+    key_exchange: Option<&'static str>,
 }
 
 /// The result of probing one address.
@@ -86,6 +87,7 @@ impl HostHealth {
             hosts,
             availability: session.connection().and_then(Connection::availability),
             round_trip,
+            key_exchange: session.connection().and_then(Connection::key_exchange),
         })
     }
 
@@ -222,6 +224,7 @@ struct HostRow {
     milliseconds: Option<f64>,
     condition: &'static str,
     source: &'static str,
+    key_exchange: Option<&'static str>,
 }
 
 impl HostRow {
@@ -238,6 +241,7 @@ impl HostRow {
             milliseconds: health.map(HostHealth::milliseconds),
             condition: report.condition(),
             source: if report.is_configured { "configured" } else { "learned" },
+            key_exchange: health.and_then(|host| host.key_exchange),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Ensures enough stack for post-quantum signatures: SLH-DSA needs 153 KiB, and ML-DSA 114 KiB. Some programs' threads
-//! have less; musl's default is 128 KiB. A request to etcd from one of the service's threads needs it too.
+//! have less; musl's default is 128 KiB. A client's key exchange needs it too, as does a request to etcd from one of the
+//! service's threads.
 
 use super::guarded::heap;
 

@@ -29,6 +29,7 @@ use strongroom_token::{Client, Refusal, Token};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::rustls::crypto::SupportedKxGroup;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::{
     Accepted, Acceptor, ClientHello, NoServerSessionStorage, ResolvesServerCert, ServerConnection,
@@ -174,7 +175,18 @@ async fn handshake<'a>(
     let has_alpn =
         hello.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == ALPN_PROTOCOL));
     let verifier = Arc::new(HandshakeVerifier { token, has_alpn, from, client: OnceLock::new() });
-    let mut tls = match hello.into_stream(Arc::new(Arc::clone(&verifier).config()?)).await {
+    let groups = match server.config.require_hybrid_tls {
+        true => vec![tls::X25519MLKEM768],
+        false => tls::key_exchange_groups(),
+    };
+    let lacks_required_group = server.config.require_hybrid_tls
+        && !hello.client_hello().named_groups().unwrap_or_default().contains(&tls::X25519MLKEM768.name());
+    let mut tls = match hello.into_stream(Arc::new(Arc::clone(&verifier).config(groups)?)).await {
+        Err(_) if lacks_required_group => {
+            return Err(io::Error::other(
+                "require_hybrid_tls is set, and the client does not offer X25519MLKEM768; upgrade that client",
+            ));
+        }
         // A client that surveys its hosts does not wait for the slowest ones.
         Err(error) if has_alpn && is_disconnect(&error) => return Ok(HandshakeOutcome::Finished),
         tls => tls?,
@@ -293,8 +305,11 @@ impl std::fmt::Debug for HandshakeVerifier {
 }
 
 impl HandshakeVerifier {
-    fn config(self: Arc<HandshakeVerifier>) -> io::Result<ServerConfig> {
-        let builder = ServerConfig::builder_with_provider(tls::provider());
+    fn config(
+        self: Arc<HandshakeVerifier>,
+        groups: Vec<&'static dyn SupportedKxGroup>,
+    ) -> io::Result<ServerConfig> {
+        let builder = ServerConfig::builder_with_provider(tls::provider_with_groups(groups));
         let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).map_err(io::Error::other)?;
         let protocols = self.has_alpn.then(|| ALPN_PROTOCOL.to_vec()).into_iter().collect();
         let mut config = builder

@@ -50,7 +50,7 @@ use strongroom_token::{ClientCache, Token};
 pub struct Server {
     host: &'static ApplicationHost,
     applications: Applications,
-    config: ServiceConfig,
+    pub(crate) config: ServiceConfig,
     pub(crate) clients: ClientRegistry,
     pub(crate) drain: Arc<DrainSwitch>,
     is_stopping: AtomicBool,

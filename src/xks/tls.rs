@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::failure::{Failure, failure};
+use strongroom_client::transport::tls::key_exchange_groups;
 use strongroom_model::config::KmsConfig;
 use strongroom_model::x509::Certificate;
 use tokio_rustls::TlsAcceptor;
@@ -65,7 +66,8 @@ impl TlsFiles {
     }
 
     fn load_acceptor(&self) -> Result<TlsAcceptor, Failure> {
-        let provider = Arc::new(ring::default_provider());
+        let provider =
+            Arc::new(CryptoProvider { kx_groups: key_exchange_groups(), ..ring::default_provider() });
         let key = PrivateKeyDer::from_pem_file(&self.private_key);
         let key = key.map_err(|error| invalid_file_error(&self.private_key, error))?;
         let builder =

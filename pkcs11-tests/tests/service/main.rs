@@ -17,6 +17,7 @@ mod denial_reasons;
 mod earlier_releases;
 mod equivalence;
 mod health;
+mod hybrid_tls;
 mod isolation;
 mod large_objects;
 mod metrics;

@@ -55,6 +55,11 @@ impl Connection {
         self.0.borrow().host.link.stream.host_key().copied()
     }
 
+    /// The name of the key exchange of the TLS handshake, such as `X25519MLKEM768`. `None` at a Unix socket.
+    pub fn key_exchange(&self) -> Option<&'static str> {
+        self.0.borrow().host.link.stream.key_exchange()
+    }
+
     /// The host's state according to its latest response. `None` if the host does not report one.
     pub fn availability(&self) -> Option<Availability> {
         self.0.borrow().host.link.notice.map(|notice| notice.availability)

@@ -170,6 +170,11 @@ impl Stream {
         self.tls.as_ref().is_some_and(|tls| tls::has_alpn(tls))
     }
 
+    /// The name of the TLS group that both ends have agreed on.
+    pub(crate) fn key_exchange(&self) -> Option<&'static str> {
+        self.tls.as_ref()?.negotiated_key_exchange_group()?.name().as_str()
+    }
+
     /// The host's key, on a client's TLS connection.
     pub(crate) fn host_key(&self) -> Option<&IdentityKey> {
         self.host_key.as_ref()

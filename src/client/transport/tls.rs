@@ -5,12 +5,14 @@
 //! on every host, and a removed host would keep it.
 
 mod client_verifier;
+mod hybrid;
 
 pub use client_verifier::{ClientKeyPolicy, client_verifier};
+pub use hybrid::X25519MLKEM768;
 
 use crate::transport::identity::ClientIdentity;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::{CryptoProvider, SupportedKxGroup, ring};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::SingleCertAndKey;
@@ -43,9 +45,18 @@ pub fn slot_from_server_name(name: &str) -> Option<u64> {
     name.strip_prefix("slot-")?.parse().ok()
 }
 
+/// The key exchange groups in the order of preference: the hybrid one, and the classical ones for older peers.
+pub fn key_exchange_groups() -> Vec<&'static dyn SupportedKxGroup> {
+    [&[X25519MLKEM768], ring::DEFAULT_KX_GROUPS].concat()
+}
+
 pub fn provider() -> Arc<CryptoProvider> {
+    provider_with_groups(key_exchange_groups())
+}
+
+pub fn provider_with_groups(kx_groups: Vec<&'static dyn SupportedKxGroup>) -> Arc<CryptoProvider> {
     let cipher_suites = vec![ring::cipher_suite::TLS13_AES_256_GCM_SHA384];
-    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+    Arc::new(CryptoProvider { cipher_suites, kx_groups, ..ring::default_provider() })
 }
 
 pub const SIGNATURE_SCHEME: SignatureScheme = SignatureScheme::ED25519;

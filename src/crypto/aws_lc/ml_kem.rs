@@ -6,6 +6,7 @@ use super::{check, not_null};
 use crate::Secret;
 use crate::ml_kem::{SHARED_SECRET_LENGTH, Set};
 use aws_lc_sys as aws;
+use std::ptr::null_mut;
 use strongroom_base::error::{Code, Error, Result};
 
 fn nid(set: Set) -> i32 {
@@ -16,10 +17,20 @@ fn nid(set: Set) -> i32 {
     }
 }
 
+fn begin_generation(set: Set) -> Result<Call> {
+    // SAFETY: the context is newly allocated.
+    unsafe {
+        let context = aws::EVP_PKEY_CTX_new_id(aws::EVP_PKEY_KEM, null_mut());
+        let context = Call(not_null(context, Code::HostMemory)?);
+        check(aws::EVP_PKEY_CTX_kem_set_params(context.get(), nid(set)), Code::FunctionFailed)?;
+        check(aws::EVP_PKEY_keygen_init(context.get()), Code::FunctionFailed)?;
+        Ok(context)
+    }
+}
+
 /// Expands a 64-byte seed into a private key. Returns `AttributeValueInvalid` for any other length.
 #[cfg(feature = "fips")]
 fn expand(set: Set, seed: &[u8]) -> Result<Secret> {
-    use std::ptr::null_mut;
     if seed.len() != crate::ml_kem::SEED {
         return Err(Error::AttributeValueInvalid);
     }
@@ -28,10 +39,7 @@ fn expand(set: Set, seed: &[u8]) -> Result<Secret> {
     // SAFETY: the context and the generated key are newly allocated, and each pointer is passed with the length of its
     // slice.
     unsafe {
-        let context = aws::EVP_PKEY_CTX_new_id(aws::EVP_PKEY_KEM, null_mut());
-        let context = Call(not_null(context, Code::HostMemory)?);
-        check(aws::EVP_PKEY_CTX_kem_set_params(context.get(), nid(set)), Code::FunctionFailed)?;
-        check(aws::EVP_PKEY_keygen_init(context.get()), Code::FunctionFailed)?;
+        let context = begin_generation(set)?;
         let made = aws::EVP_PKEY_keygen_deterministic(context.get(), &mut key, seed.as_ptr(), &mut given);
         check(made, Code::FunctionFailed)?;
         let key = Handle::new(not_null(key, Code::FunctionFailed)?);
@@ -48,6 +56,24 @@ pub struct PrivateKey {
 }
 
 impl PrivateKey {
+    /// Generates a key for one key exchange. It has no seed, and needs none of the checks of a stored key.
+    pub fn generate_ephemeral(set: Set) -> Result<Self> {
+        let (mut expanded, mut length) = (Secret::zeroed(set.private_length()), set.private_length());
+        // SAFETY: the context and the generated key are newly allocated, and the pointer is passed with the length of its
+        // buffer.
+        let key = unsafe {
+            let (context, mut key) = (begin_generation(set)?, null_mut());
+            check(aws::EVP_PKEY_keygen(context.get(), &mut key), Code::FunctionFailed)?;
+            let key = Handle::new(not_null(key, Code::FunctionFailed)?);
+            check(
+                aws::EVP_PKEY_get_raw_private_key(key.get(), expanded.as_mut_ptr(), &mut length),
+                Code::FunctionFailed,
+            )?;
+            key
+        };
+        Ok(Self { set, key, expanded })
+    }
+
     /// Expands a 64-byte seed. Returns `AttributeValueInvalid` for another length.
     pub fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
         #[cfg(feature = "fips")]

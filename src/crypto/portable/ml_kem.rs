@@ -85,6 +85,11 @@ pub struct PrivateKey {
 }
 
 impl PrivateKey {
+    /// Generates a key for one key exchange.
+    pub fn generate_ephemeral(set: Set) -> Result<Self> {
+        Self::from_seed(set, &Secret::random(SEED)?)
+    }
+
     /// Expands a 64-byte seed. Returns `AttributeValueInvalid` for another length.
     pub fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
         let seed = seed.try_into().map_err(|_| Error::AttributeValueInvalid)?;

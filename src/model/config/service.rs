@@ -22,6 +22,8 @@ pub struct ServiceConfig {
     pub dual_stack: bool,
     /// `advertise`: the address at which clients reach this host, if it is not the default.
     pub advertise: Option<Address>,
+    /// `require_hybrid_tls`: whether clients without X25519MLKEM768 are refused. It does not apply to other hosts.
+    pub require_hybrid_tls: bool,
     /// `connections`: the maximum number of concurrent connections, 1..=100000. Default 1000.
     pub connections: u32,
     /// `request_mib`: the longest request, in MiB, 1..=1024. Default 16.
@@ -63,6 +65,7 @@ impl Default for ServiceConfig {
             listen: None,
             dual_stack: false,
             advertise: None,
+            require_hybrid_tls: false,
             connections: 1000,
             request_mib: 16,
             memory_mib: None,
@@ -122,6 +125,8 @@ pub(super) struct RawServiceConfig {
     #[serde(default)]
     dual_stack: bool,
     advertise: Option<String>,
+    #[serde(default)]
+    require_hybrid_tls: bool,
     connections: Option<u32>,
     request_mib: Option<u32>,
     memory_mib: Option<u32>,
@@ -157,6 +162,7 @@ impl RawServiceConfig {
             listen: self.listen.map(|address| address.0),
             dual_stack: self.dual_stack,
             advertise: self.advertise.map(parse_advertised).transpose()?,
+            require_hybrid_tls: self.require_hybrid_tls,
             connections: validate_range_or_default(
                 "service.connections",
                 self.connections,
