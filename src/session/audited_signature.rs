@@ -1,5 +1,6 @@
-//! Signatures with private keys whose use is audited (CKA_STRONGROOM_AUDIT_USE). The audit entry includes a hash of the
-//! signed data, so it is written at the end of the operation. The signature is released only once the entry is on disk.
+//! Signatures with private keys whose use is audited (CKA_STRONGROOM_AUDIT_USE). The audit entry identifies the signed
+//! data and the signature, so it is written at the end of the operation. The signature is released only once the entry is
+//! on disk.
 //!
 //! All other uses are audited when they begin, without a hash. That includes MACs, whose input is often a secret that
 //! could be guessed from its hash, such as a password or card number.
@@ -11,6 +12,7 @@ use strongroom_base::format::hex;
 use strongroom_crypto::Secret;
 use strongroom_crypto::hash::{Hash, HashContext};
 use strongroom_crypto::resumable::Resumable;
+use strongroom_model::audit::{SignatureWindow, details};
 use strongroom_model::mechanism::{Key, Mechanism, Transform, prehashed};
 use strongroom_token::Token;
 use strongroom_token::audit::PendingAuditEntry;
@@ -65,11 +67,16 @@ impl AuditedSignature {
     fn audit_and_release_signature(&mut self, signature: &[u8], out: &mut [u8]) -> Result<usize> {
         let mut input_hash = [0; 32];
         self.input_hash.finish(&mut input_hash);
-        let mut audit_entry = self.audit_entry.clone().detail("data_sha256", hex(&input_hash));
+        let mut audit_entry = self.audit_entry.clone().detail(details::DATA_HASH, hex(&input_hash));
         if let Some(digest) =
             self.short_input.as_ref().and_then(|input| prehashed::extract_digest(self.mechanism, input))
         {
-            audit_entry = audit_entry.detail("digest", hex(digest));
+            audit_entry = audit_entry.detail(details::DIGEST, hex(digest));
+        }
+        for (name, value) in
+            SignatureWindow::of(self.mechanism, signature).into_iter().flat_map(SignatureWindow::to_details)
+        {
+            audit_entry = audit_entry.detail(name, value);
         }
         self.token.record_audit_entry(audit_entry)?;
         out[..signature.len()].copy_from_slice(signature);

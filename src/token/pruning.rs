@@ -11,8 +11,8 @@ use crate::transaction::WriteDurability;
 use crate::{Access, Token, policy};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::acts;
-use strongroom_model::audit::{ExportProof, build_prune_error};
-use strongroom_store::{KnownDamage, Store, WriteTransaction};
+use strongroom_model::audit::{ExportProof, build_prune_error, details};
+use strongroom_store::{KnownDamage, ReadRecords, RecordKind, Store, WriteTransaction};
 
 /// The result of pruning the audit log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -144,6 +144,7 @@ impl Token {
             let until = checkpoint.map(|entry| entry.time).unwrap_or_default();
             let act = acts::AUDIT_PRUNE.with(&[&upto, &until]);
             let audit_entry = PendingAuditEntry::of(Event::AuditPruned).detail("upto", upto);
+            let audit_entry = with_membership(change, audit_entry)?;
             let (act, audit_entry) = match reason {
                 PruneReason::Older(before) => (act, audit_entry.detail("before", before)),
                 PruneReason::Damaged(faults) => (
@@ -172,6 +173,14 @@ fn digest_lines(store: &Store, last: u64) -> Result<[u8; 32]> {
         Ok(sequence < last)
     })?;
     Ok(digest)
+}
+
+/// Says whose log this is, and which other logs exist, because the entries that did may be among the removed ones.
+fn with_membership(change: &WriteTransaction<'_>, entry: PendingAuditEntry) -> Result<PendingAuditEntry> {
+    let members: Vec<_> =
+        change.list(RecordKind::Member)?.iter().map(|member| member.id.to_string()).collect();
+    let entry = entry.detail(details::MEMBERS, details::format_list(&members));
+    Ok(change.member_id().into_iter().fold(entry, |entry, own| entry.detail(details::MEMBER, own)))
 }
 
 /// Returns whether the log still contains the checkpoint `first` and the last exported entry. If so, the hash chain

@@ -53,6 +53,19 @@ pub struct AuditChainReport {
     pub reused_approvals: Vec<String>,
 }
 
+impl AuditChainReport {
+    /// An export ends with a checkpoint. Returns the fault if entries follow the last one, which anybody could have written.
+    pub fn describe_unsigned_end(&self) -> Option<String> {
+        (self.signed + 1 < self.tip.sequence || self.checkpoints == 0).then(|| {
+            format!(
+                "entries {} to {} are not signed: the end of the export is missing, or they were forged",
+                self.first.max(self.signed + 1),
+                self.tip.sequence
+            )
+        })
+    }
+}
+
 /// Verifies audit lines in order, each against its predecessor.
 pub struct ChainVerifier {
     key: Option<[u8; 32]>,
@@ -89,7 +102,7 @@ impl ChainVerifier {
     }
 
     /// Creates a verifier for an excerpt that may start anywhere in a log.
-    fn for_excerpt(key: [u8; 32]) -> ChainVerifier {
+    pub fn for_excerpt(key: [u8; 32]) -> ChainVerifier {
         let report = AuditChainReport::default();
         ChainVerifier {
             key: Some(key),
@@ -268,20 +281,27 @@ pub(super) fn verify_and_visit(
 ) -> std::io::Result<AuditChainReport> {
     let mut chain = ChainVerifier::for_excerpt(key);
     let mut line = Vec::new();
-    while {
-        line.clear();
-        std::io::Read::take(&mut export, MAX_LINE_LENGTH as u64).read_until(b'\n', &mut line)? > 0
-    } {
-        // Tolerate a byte-order mark, CRLF line endings and empty lines, which editors or file transfers may add to an
-        // exported log.
-        let line = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line).trim_ascii();
-        if !line.is_empty()
-            && let Some(entry) = chain.verify_line(line)
-        {
-            visit(entry.sequence, line);
+    while read_export_line(&mut export, &mut line)? {
+        if let Some(entry) = chain.verify_line(&line) {
+            visit(entry.sequence, &line);
         }
     }
     Ok(chain.finish(None))
+}
+
+/// Replaces `line` by an export's next line, and returns false at the end. It drops a byte-order mark, line endings and
+/// empty lines, which editors or file transfers may add.
+pub fn read_export_line(export: &mut impl BufRead, line: &mut Vec<u8>) -> std::io::Result<bool> {
+    loop {
+        line.clear();
+        if std::io::Read::take(&mut *export, MAX_LINE_LENGTH as u64).read_until(b'\n', line)? == 0 {
+            return Ok(false);
+        }
+        *line = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(line).trim_ascii().to_vec();
+        if !line.is_empty() {
+            return Ok(true);
+        }
+    }
 }
 
 #[cfg(test)]

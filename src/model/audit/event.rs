@@ -150,8 +150,8 @@ events! {
     Wrap = "wrap",
     /// C_DestroyObject (CN_TOMBSTONE_OBJECT).
     Destroy = "destroy",
-    /// A key whose use is audited (CKA_STRONGROOM_AUDIT_USE) was used. For a signature, the entry has `data_sha256`,
-    /// and also `digest` if the caller hashed the message. For a request to the AWS KMS API, it has `kms_request` and
+    /// A key whose use is audited (CKA_STRONGROOM_AUDIT_USE) was used. For a signature, the entry identifies the
+    /// data and the signature, for `audit reconcile`. For a request to the AWS KMS API, it has `kms_request` and
     /// `kms_principal`, as in CloudTrail.
     Use = "use",
     /// The token became the first member of a cluster.

@@ -7,13 +7,16 @@
 //! The token writes and stores the entries. [`chain`] verifies them, on a host or on any machine that has an export.
 
 pub mod chain;
+pub mod details;
 mod event;
 mod export_proof;
 mod process;
+mod signature_window;
 
 pub use event::Event;
 pub use export_proof::{ExportProof, build_prune_error};
 pub use process::AuditProcess;
+pub use signature_window::{SignatureWindow, WINDOW_LENGTH};
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -74,6 +77,19 @@ impl AuditEntry {
     /// Parses an audit line. Returns `None` if it is not a valid entry.
     pub fn parse(line: &[u8]) -> Option<AuditEntry> {
         serde_json::from_slice(line).ok()
+    }
+
+    pub fn is(&self, event: Event) -> bool {
+        self.event == event.name()
+    }
+
+    pub fn detail(&self, name: &str) -> Option<&str> {
+        self.details.get(name).map(String::as_str)
+    }
+
+    /// Returns the items of a detail that is a list. There are none if the entry lacks the detail.
+    pub fn list(&self, name: &str) -> impl Iterator<Item = &str> + use<'_> {
+        self.detail(name).unwrap_or_default().split_whitespace().filter(|item| *item != details::NONE)
     }
 
     /// Returns the actor and the affected user, if present.

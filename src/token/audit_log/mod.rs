@@ -11,14 +11,14 @@
 //! approved-only mode is on. A change is recorded at the first login after it, because nothing else reveals when the
 //! configuration file was edited.
 
-use crate::audit::{self, AuditPrincipal, Event, PendingAuditEntry, format_audit_timestamp};
+use crate::audit::{AuditPrincipal, Event, PendingAuditEntry, format_audit_timestamp};
 use crate::policy::{Operation, may_manage};
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::AUDIT_KEY_FIELD;
 use crate::records::user_keys;
 use crate::transaction::{WriteDurability, ignore_disk_full};
 use crate::{Access, Login, Token};
-use cryptoki_sys::{CKA_LOCAL, CKA_PUBLIC_KEY_INFO, CKA_TRUSTED, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
+use cryptoki_sys::{CKA_LOCAL, CKA_TRUSTED, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,6 +31,7 @@ use strongroom_model::object::Object;
 use strongroom_store::{ReadRecords, Store, WriteTransaction};
 
 pub(crate) mod entries;
+mod key_details;
 pub(crate) mod logins;
 pub(crate) mod read;
 
@@ -83,26 +84,6 @@ fn append_without_checkpoint(change: &mut WriteTransaction<'_>, entry: PendingAu
     change.append_audit_line(line)
 }
 
-impl PendingAuditEntry {
-    /// Adds the SHA-256 of the SubjectPublicKeyInfo of each public or private key among these objects. A key pair
-    /// yields one hash; several hashes are separated by spaces.
-    pub(crate) fn with_public_key_hashes<'a>(
-        self,
-        objects: impl IntoIterator<Item = &'a Object>,
-    ) -> PendingAuditEntry {
-        let keys =
-            objects.into_iter().filter(|object| matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY));
-        let mut hashes = Vec::new();
-        for info in keys.map(|key| key.bytes(CKA_PUBLIC_KEY_INFO)).filter(|info| !info.is_empty()) {
-            let hash = strongroom_base::format::hex(&audit::hash_line(info));
-            if !hashes.contains(&hash) {
-                hashes.push(hash);
-            }
-        }
-        if hashes.is_empty() { self } else { self.detail("public_key_sha256", hashes.join(" ")) }
-    }
-}
-
 /// Returns the name of the rate-limit bucket for an audit event about `key`. Each persistent (token) key has its own
 /// bucket. Session keys share one, because a caller can create any number of them.
 fn rate_limit_bucket(event: Event, key: &Key) -> String {
@@ -151,6 +132,9 @@ impl Token {
         let mut entry = PendingAuditEntry::of(Event::Use)
             .with_actor(access.login.map(|login| login.audit_principal()))
             .object(key.audit_id());
+        if key.class() == CKO_PRIVATE_KEY {
+            entry = entry.with_private_key_in_use(key);
+        }
         if access.login.is_none()
             && (key.class() == CKO_PUBLIC_KEY || !key.is_token() && !key.is_session_copy())
         {

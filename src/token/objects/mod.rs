@@ -114,8 +114,10 @@ impl Token {
                 let is_already_applied = Self::is_already_applied(change, ids)?;
                 // On a retried request, the newly generated key material is discarded, so its public key hash must not
                 // be logged. The audit entry of the first attempt has the correct hash.
-                let new = stored.clone().filter(|_| !is_already_applied).map(|(_, object, _)| object);
-                let note = note().with_public_key_hashes(new.clone()).with_key_approvers(change, new)?;
+                let new = stored.clone().filter(|_| !is_already_applied).map(|(id, object, _)| (id, object));
+                let note = note()
+                    .with_new_keys(new.clone())
+                    .with_key_approvers(change, new.map(|(_, object)| object))?;
                 let note = if is_already_applied { note.detail("repeated", true) } else { note };
                 // Audit a retried request too: this write ensures that what the first attempt created is on disk.
                 change.audit(access.login, stored.fold(note, |note, (id, ..)| note.object(id)))?;

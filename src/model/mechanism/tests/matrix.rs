@@ -3,6 +3,7 @@
 
 use super::sample_params::sample_params_for;
 use super::*;
+use crate::audit::SignatureWindow;
 use strongroom_crypto::{Curve, Edwards, Montgomery};
 
 /// Returns valid sample parameters for a mechanism.
@@ -289,5 +290,26 @@ fn generated_secrets_are_random_and_have_the_requested_length() {
         assert_eq!((made().value().len(), made().size()), (32, 32), "{}", row.name);
         // Only PBKDF2 is deterministic: the same password gives the same key.
         assert_eq!(made().value() == made().value(), row.id == CKM_PKCS5_PBKD2, "{}", row.name);
+    }
+}
+
+#[test]
+fn different_messages_give_different_signature_windows() {
+    for row in all() {
+        let Some(sign) = row.sign else { continue };
+        for (_, private) in keys(row).into_iter().filter(|(_, key)| key.class() == CKO_PRIVATE_KEY) {
+            let length = sample_input_lengths(row).last().copied().unwrap();
+            let windows = [1, 2].map(|seed| {
+                let signer = sign(Arc::clone(&private), params(row));
+                SignatureWindow::of(row, &run_single_part(signer, &seeded_bytes(length, seed)).unwrap())
+            });
+            match windows {
+                [Some(one), Some(other)] => {
+                    assert!(one.start != other.start && one.hash != other.hash, "{}", row.name)
+                }
+                _ => assert_eq!(row.id, CKM_RSA_X_509),
+            }
+            assert!(row.id != CKM_RSA_X_509 || windows == [None; 2]);
+        }
     }
 }

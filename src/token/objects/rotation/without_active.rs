@@ -139,7 +139,8 @@ impl Token {
             PendingAuditEntry::of(Event::Rotate).detail("from", old_id).detail("version", number);
         let audit_entry =
             rotations.iter().fold(audit_entry, |audit_entry, rotation| audit_entry.object(rotation.id));
-        let audit_entry = audit_entry.with_public_key_hashes(rotations.iter().map(|rotation| &rotation.new));
+        let audit_entry =
+            audit_entry.with_new_keys(rotations.iter().map(|rotation| (rotation.id, &rotation.new)));
         let [ObjectRotation { old: Some(old), id, new }, ..] = &rotations[..] else {
             return Err(Error::GeneralError);
         };
