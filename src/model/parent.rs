@@ -30,7 +30,7 @@ pub enum ChildUsage {
 }
 
 /// What a template for generating a parent needs, besides its type, size and names.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ParentAttributes {
     /// For the secret or private key.
     pub secret: Template,

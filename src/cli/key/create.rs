@@ -18,11 +18,13 @@ use strongroom_client::admin::Session;
 use strongroom_crypto::slh_dsa;
 use strongroom_keyfile::names::slh_dsa_name;
 use strongroom_model::flows::MIN_HIDDEN_LENGTH;
+use strongroom_model::object::attribute::CKA_STRONGROOM_AUDIT_USE;
 use strongroom_model::object::{Value, text};
 use strongroom_model::token::Role;
 use strongroom_operations::key::find::{build_ambiguous_name_error, find_by_name};
 use strongroom_operations::key::names::argument;
 use strongroom_operations::key::namesakes::require_own;
+use strongroom_operations::key::state::AttributeReader;
 use strongroom_operations::parameters::{Bytes, hex};
 
 #[derive(clap::Args)]
@@ -42,6 +44,9 @@ pub(crate) struct KeyCreate {
     /// Users (CU) who may use the key.
     #[arg(long, num_args = 1.., value_name = "NAME")]
     share_with: Vec<String>,
+    /// Record each use of the key in the audit log, so that `audit reconcile` can account for its signatures.
+    #[arg(long)]
+    audit_use: bool,
     #[command(flatten)]
     closing: ApproverOptions,
     /// If you already have this key, succeed without creating another. Without this option, rerunning a script creates
@@ -193,6 +198,11 @@ impl KeyCreate {
             && !was_made_as(&session, &key.id, parent)?
         {
             format!("it lacks the attributes of --for {} and these --children", parent.purpose.name())
+        } else if self.audit_use
+            && (AttributeReader { session: &session, key: handle }).value(CKA_STRONGROOM_AUDIT_USE)
+                != Some(Value::Bool(true))
+        {
+            "its uses are not audited".to_owned()
         } else if let Some(name) =
             self.share_with.iter().find(|name| **name != key.owner && !key.shared_with.contains(name))
         {
@@ -260,9 +270,12 @@ impl Run for KeyCreate {
 impl KeyCreate {
     fn generate(&self, context: &mut Context, parent: Option<&RequestedParent>) -> CommandResult {
         let KeyCreate { label, id, share_with, closing, .. } = self;
-        let parent = parent.map(|parent| &parent.attributes);
-        let halves = || KeyPairOptions::with_label(label, id.clone(), share_with, closing, parent);
-        let secret = || SecretKeyOptions::with_label(label, id.clone(), share_with, closing, parent);
+        let mut attributes = parent.map(|parent| parent.attributes.clone()).unwrap_or_default();
+        attributes.secret.extend(self.audit_use.then_some((CKA_STRONGROOM_AUDIT_USE, Value::Bool(true))));
+        let halves =
+            || KeyPairOptions::with_label(label, id.clone(), share_with, closing, attributes.clone());
+        let secret =
+            || SecretKeyOptions::with_label(label, id.clone(), share_with, closing, attributes.clone());
         match self.kind.kind {
             KeyAlgorithm::Rsa(modulus_size_bits) => {
                 KeyPairCommand::Rsa { modulus_size_bits, public_exponent: 65537, halves: halves() }

@@ -66,12 +66,12 @@ impl SecretKeyOptions {
         id: Option<Bytes>,
         share_with: &[String],
         closing: &ApproverOptions,
-        parent: Option<&ParentAttributes>,
+        attributes: ParentAttributes,
     ) -> SecretKeyOptions {
         SecretKeyOptions {
             label: label.into(),
             id,
-            attributes: parent.map(|parent| parent.secret.clone()).unwrap_or_default(),
+            attributes: attributes.secret,
             share_with: share_with.into(),
             closing: closing.clone(),
         }
@@ -243,14 +243,14 @@ impl KeyPairOptions {
         id: Option<Bytes>,
         share_with: &[String],
         closing: &ApproverOptions,
-        parent: Option<&ParentAttributes>,
+        attributes: ParentAttributes,
     ) -> KeyPairOptions {
         KeyPairOptions {
             public_label: label.into(),
             private_label: label.into(),
             id,
-            public_attributes: parent.map(|parent| parent.public.clone()).unwrap_or_default(),
-            private_attributes: parent.map(|parent| parent.secret.clone()).unwrap_or_default(),
+            public_attributes: attributes.public,
+            private_attributes: attributes.secret,
             share_with: share_with.into(),
             closing: closing.clone(),
         }
