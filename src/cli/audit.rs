@@ -1,9 +1,10 @@
-//! `strongroom audit`: reads, exports, verifies and prunes the audit log. The host selects entries and verifies its own
+//! `strongroom audit`: reads, exports, verifies, reconciles and prunes the audit log. The host selects entries and verifies its own
 //! log. Exports are written and verified here, and are never sent to the host.
 
 mod all_members;
 mod lines;
 mod list;
+mod reconcile;
 
 use crate::audit::all_members::{ask_all_members, export_path};
 use crate::audit::lines::receive_lines;
@@ -113,6 +114,7 @@ pub(crate) enum AuditCommand {
         #[arg(long, conflicts_with = "export")]
         all_members: bool,
     },
+    Reconcile(reconcile::Reconcile),
     /// Remove old entries that have been exported, up to a checkpoint. Needs an officer.
     Prune {
         /// Remove what is older than this: 2026-01-01T00:00:00Z, or 90d for ninety days ago.
@@ -157,6 +159,7 @@ impl Run for AuditCommand {
                 verify_members(context, against.as_deref())
             }
             AuditCommand::Verify { against, .. } => verify_log(context, against.as_deref()),
+            AuditCommand::Reconcile(reconcile) => reconcile.run(context),
             AuditCommand::Prune { before, damaged, exported } => {
                 prune_log(context, parse_time(before.as_deref().unwrap_or("now"))?, *damaged, exported)
             }
@@ -426,15 +429,7 @@ fn verify_export(path: &Path, key: [u8; 32]) -> Result<AuditChainReport, Failure
     if found.entries == 0 {
         return Err(failure!("{} holds no entries.", path.display()));
     }
-    // A valid export ends with a checkpoint (a signed entry). Report any later entries, because anybody could have
-    // written them.
-    if found.signed + 1 < found.tip.sequence || found.checkpoints == 0 {
-        found.faults.push(format!(
-            "entries {} to {} are not signed: the end of the export is missing, or they were forged",
-            found.first.max(found.signed + 1),
-            found.tip.sequence
-        ));
-    }
+    found.faults.extend(found.describe_unsigned_end());
     Ok(found)
 }
 

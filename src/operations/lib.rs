@@ -9,3 +9,4 @@ pub mod crypto;
 pub mod import;
 pub mod key;
 pub mod parameters;
+pub mod reconcile;

@@ -43,6 +43,7 @@ mod officer_quorum;
 mod openings;
 mod protocol_versions;
 mod raised_formats;
+mod reconcile;
 mod record_size;
 mod remote_clients;
 mod replication;

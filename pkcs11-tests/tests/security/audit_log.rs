@@ -3,6 +3,8 @@
 
 mod hashes;
 mod output;
+mod reconcile;
+mod reconcile_files;
 mod reset_policy;
 
 use cryptoki_sys::*;

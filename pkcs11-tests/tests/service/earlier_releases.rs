@@ -1,6 +1,7 @@
 //! Runs the real builds of earlier releases against the current one: their library and command at the current service,
 //! and the reverse, over the socket and over TLS. `ci/test earlier` builds them, and runs these tests.
 
+mod accounting;
 mod unreadable_restrictions;
 
 use cryptoki_sys::*;

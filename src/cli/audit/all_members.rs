@@ -142,6 +142,11 @@ impl<T> MemberAnswers<T> {
         Err(self.failed.iter().fold(failure, add_cause))
     }
 
+    /// Returns the name and the error of each member that is left out.
+    pub(super) fn failures(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.failed.iter().map(|failed| (&*failed.member, &*failed.error))
+    }
+
     /// Ends a command that has printed the answers itself.
     pub(super) fn conclude_silently(self) -> CommandResult {
         self.finish(Output::silent(), |_| Output::bytes(Vec::new(), json!({})))

@@ -136,11 +136,9 @@ pub(super) fn format_entry(entry: &AuditEntry, line: &[u8], json: bool) -> Strin
         // Escape the JSON line when printing it, because earlier releases stored audit entries unescaped.
         return escape_json(&String::from_utf8_lossy(line)).into_owned();
     }
-    // An attacker controls the program name and the user name of a failed login. Escape spaces and `=` so that these
-    // names cannot add fake `name=value` fields to the output line.
-    let word = |text: &str| escape_untrusted(text).replace(' ', "\\u{20}").replace('=', "\\u{3d}");
-    let who =
-        |person: &Option<AuditPrincipal>| person.as_ref().map_or("-".to_owned(), |person| word(&person.name));
+    let who = |person: &Option<AuditPrincipal>| {
+        person.as_ref().map_or("-".to_owned(), |person| escape_word(&person.name))
+    };
     let process = &entry.process;
     let (program, origin) = match &process.client {
         Some(client) => (client, process.program.clone()),
@@ -167,6 +165,12 @@ pub(super) fn format_entry(entry: &AuditEntry, line: &[u8], json: bool) -> Strin
             &format!("  {}={}", escape_untrusted(name), escape_untrusted(abridged.as_ref().unwrap_or(value)));
     }
     text
+}
+
+/// An attacker controls the program name and the user name of a failed login. This escapes spaces and `=` too, so that
+/// such a name cannot add fake `name=value` fields to a line.
+pub(super) fn escape_word(text: &str) -> String {
+    escape_untrusted(text).replace(' ', "\\u{20}").replace('=', "\\u{3d}")
 }
 
 /// Escapes untrusted text, so that it cannot move the terminal's cursor or change the text direction.
