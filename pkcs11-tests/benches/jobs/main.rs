@@ -1,9 +1,12 @@
 //! `ci/bench jobs`: the processor time of whole jobs, each as a ratio to a baseline of the same run.
 //!
-//! Usage: `jobs [--quick]`. `ONLY` selects one of the sections `buffers`, `agreement`, `program` and `growth`.
+//! Usage: `jobs [--quick]`. `ONLY` selects one of the sections `buffers`, `agreement`, `program`, `growth`,
+//! `connections` and `reconcile`.
 
 mod buffers;
+mod connections;
 mod programs;
+mod reconcile;
 
 use cryptoki_sys::*;
 use pkcs11_tests::cli::RunCommand;
@@ -83,6 +86,16 @@ fn main() -> ExitCode {
     }
     if is_selected("growth") {
         programs::measure_growth(if is_quick { 1_000 } else { 10_000 }, &mut targets);
+    }
+    match std::env::var_os("CLASSICAL_MODULE") {
+        _ if !is_selected("connections") => {}
+        Some(classical) => connections::measure_key_exchange(classical.as_ref(), &mut targets),
+        None => println!(
+            "Not measured: new connections. CLASSICAL_MODULE must name a library of 0.6.0, built like this one."
+        ),
+    }
+    if is_selected("reconcile") {
+        reconcile::measure_search(if is_quick { 10_000 } else { 100_000 }, &mut targets);
     }
     targets.finish()
 }

@@ -12,7 +12,7 @@ use pkcs11_tests::{PIN, cheap_config, compile_c_program, module_path, set_up_sof
 use std::process::Command;
 
 /// Returns the processor time that `run` makes child processes spend, in microseconds.
-fn measure_children<T>(run: impl FnOnce() -> T) -> f64 {
+pub fn measure_children<T>(run: impl FnOnce() -> T) -> f64 {
     let used = || {
         // SAFETY: the structure is plain data, and the call writes only to it.
         let usage = unsafe {
