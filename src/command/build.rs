@@ -1,5 +1,8 @@
-//! The build script of the executable. It sets the linker's options, and tells `main.rs` the Git commit and the path of
+//! The build script of the executable. It sets the linker's options, and tells `main.rs` the Git commit and where to find
 //! the shared library.
+
+#[path = "../embed/dependency_file.rs"]
+mod dependency_file;
 
 use std::path::Path;
 use std::process::Command;
@@ -21,9 +24,7 @@ fn main() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../module/no-destructors.ld");
     println!("cargo:rerun-if-changed={script}");
     println!("cargo:rustc-link-arg-bins=-Wl,-T,{script}");
-    // Cargo builds dependencies first, into this directory. Stable Cargo has no other way to name their files.
-    let out_dir = std::env::var("OUT_DIR").unwrap_or_default();
-    println!("cargo:rustc-env=LIBRARY_PATH={out_dir}/../../../deps/libstrongroom.so");
+    println!("cargo:rustc-env=LIBRARY_DEPENDENCY_FILE={}", dependency_file::path().display());
 }
 
 /// Returns the commit that is being built: `STRONGROOM_COMMIT` if it is set, as for a source archive, or else the one

@@ -32,7 +32,7 @@ fn embedded_library() -> Option<&'static [u8]> {
             ".globl LIBRARY_START, LIBRARY_END",
             ".hidden LIBRARY_START, LIBRARY_END",
             "LIBRARY_START:",
-            concat!(".incbin \"", env!("LIBRARY_PATH"), "\""),
+            strongroom_embed::include_directive!(),
             "LIBRARY_END:",
             ".popsection",
             options(raw),
