@@ -8,9 +8,15 @@ use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, Signatur
 use std::path::Path;
 use std::sync::Arc;
 
+/// The algorithms of a peer without a post-quantum key exchange, such as 0.6.0.
+#[allow(deprecated, reason = "rustls deprecates this provider for what the tests need of it")]
+pub fn classical_provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
 /// Begins a TLS 1.3 configuration that accepts any host with an Ed25519 key.
 pub fn builder() -> ConfigBuilder<ClientConfig, WantsClientCert> {
-    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    ClientConfig::builder_with_provider(classical_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("TLS 1.3")
         .dangerous()

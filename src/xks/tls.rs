@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::failure::{Failure, failure};
-use strongroom_client::transport::tls::key_exchange_groups;
+use strongroom_client::transport::tls::default_provider;
 use strongroom_model::config::KmsConfig;
 use strongroom_model::x509::Certificate;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
@@ -66,8 +66,7 @@ impl TlsFiles {
     }
 
     fn load_acceptor(&self) -> Result<TlsAcceptor, Failure> {
-        let provider =
-            Arc::new(CryptoProvider { kx_groups: key_exchange_groups(), ..ring::default_provider() });
+        let provider = Arc::new(default_provider());
         let key = PrivateKeyDer::from_pem_file(&self.private_key);
         let key = key.map_err(|error| invalid_file_error(&self.private_key, error))?;
         let builder =

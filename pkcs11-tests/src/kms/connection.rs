@@ -30,7 +30,7 @@ impl KmsConnector {
         let mut roots = RootCertStore::empty();
         let root = CertificateDer::from_pem_file(certificates.path("ca.pem")).expect("the CA");
         roots.add(root).expect("a root");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::host_tls::classical_provider();
         let config = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
         let config = config.expect("versions").with_root_certificates(roots);
         let config = match client {

@@ -389,7 +389,7 @@ pub(crate) struct OperationReplay {
     pub(crate) essential: OperationSet,
     /// For each resent request: its operation, and the checksum of the expected response. `None` expects CKR_OK without
     /// output.
-    pub expected: SmallVec<[(OperationSet, Option<u64>); 2]>,
+    pub expected: SmallVec<(OperationSet, Option<u64>), 2>,
     /// The operations that could not be rebuilt.
     pub failed: OperationSet,
     /// The first error from rebuilding an operation that the call itself uses.

@@ -45,6 +45,12 @@ pub fn slot_from_server_name(name: &str) -> Option<u64> {
     name.strip_prefix("slot-")?.parse().ok()
 }
 
+/// ring's algorithms, with the hybrid key exchange.
+pub fn default_provider() -> CryptoProvider {
+    #[allow(deprecated, reason = "rustls deprecates it for lacking the key exchange that is added here")]
+    CryptoProvider { kx_groups: key_exchange_groups(), ..ring::default_provider() }
+}
+
 /// The key exchange groups in the order of preference: the hybrid one, and the classical ones for older peers.
 pub fn key_exchange_groups() -> Vec<&'static dyn SupportedKxGroup> {
     [&[X25519MLKEM768], ring::DEFAULT_KX_GROUPS].concat()
@@ -56,7 +62,7 @@ pub fn provider() -> Arc<CryptoProvider> {
 
 pub fn provider_with_groups(kx_groups: Vec<&'static dyn SupportedKxGroup>) -> Arc<CryptoProvider> {
     let cipher_suites = vec![ring::cipher_suite::TLS13_AES_256_GCM_SHA384];
-    Arc::new(CryptoProvider { cipher_suites, kx_groups, ..ring::default_provider() })
+    Arc::new(CryptoProvider { cipher_suites, kx_groups, ..default_provider() })
 }
 
 pub const SIGNATURE_SCHEME: SignatureScheme = SignatureScheme::ED25519;
@@ -67,7 +73,7 @@ fn verify_handshake_signature(
     certificate: &CertificateDer<'_>,
     signature: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let algorithms = ring::default_provider().signature_verification_algorithms;
+    let algorithms = default_provider().signature_verification_algorithms;
     rustls::crypto::verify_tls13_signature(message, certificate, signature, &algorithms)
 }
 

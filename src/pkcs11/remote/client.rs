@@ -246,7 +246,7 @@ fn forward_to_service(
         length: one.pointee_size,
         role: one.role(),
     }));
-    let (mut words, mut memory) = (SmallVec::<[_; 10]>::new(), SmallVec::<[_; 10]>::new());
+    let (mut words, mut memory) = (SmallVec::<_, 10>::new(), SmallVec::<_, 10>::new());
     words.extend(arguments.iter().map(|argument| argument.word));
     memory.extend(
         regions.iter().filter(|one| one.must_be_sent_to_service()).map(RecordedRegion::as_wire_region),

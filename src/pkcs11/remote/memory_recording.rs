@@ -72,7 +72,7 @@ impl RecordedRegion {
 }
 
 /// Few PKCS#11 functions access more regions than fit without an allocation.
-type RecordedRegions = SmallVec<[RecordedRegion; 10]>;
+type RecordedRegions = SmallVec<RecordedRegion, 10>;
 
 thread_local! {
     // The memory regions recorded while this thread dry-runs a call for a remote slot. The variable has no destructor,
