@@ -57,7 +57,7 @@ fn synthetic_message(key: &[u8; 32], ciphertext: &[u8], length: usize) -> (Secre
     let max_length = length as u32 - 11;
     let mask = (max_length.next_power_of_two() - 1) | max_length;
     let mut chosen = 0u32;
-    for pair in candidates.chunks_exact(2) {
+    for pair in candidates.as_chunks::<2>().0 {
         let candidate = u32::from(u16::from_be_bytes([pair[0], pair[1]])) & mask;
         chosen = u32::conditional_select(&candidate, &chosen, candidate.ct_gt(&max_length));
     }

@@ -71,7 +71,7 @@ impl Id {
             _ => shared - 1,
         };
         let before =
-            CURRENT_PREFIX.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |shared| Some(next(shared)));
+            CURRENT_PREFIX.try_update(Ordering::Relaxed, Ordering::Relaxed, |shared| Some(next(shared)));
         id.0[..2].copy_from_slice(&next(before.unwrap_or(0)).to_be_bytes()[..2]);
         Ok(id)
     }

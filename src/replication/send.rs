@@ -232,7 +232,7 @@ impl Replica<'_> {
                 self.member.write(|change| change.reencrypt_record(header.kind, id))?;
                 continue;
             }
-            self.trust_member(Some(&row).filter(|_| header.kind == RecordKind::Member));
+            self.trust_member((header.kind == RecordKind::Member).then_some(&row));
             self.send_record(client, row).await?;
             if self.etcd.unsendable.contains_key(&id) && self.member.store.is_awaiting_replication(id)? {
                 break;

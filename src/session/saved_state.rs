@@ -169,7 +169,8 @@ impl Library {
     fn state_associated_data(&self, session: &OpenSession) -> [u8; 24] {
         let [initialized, finalized] = self.lifetime_id();
         let mut index = [0; 24];
-        for (destination, number) in index.chunks_exact_mut(8).zip([initialized, finalized, session.slot.id])
+        for (destination, number) in
+            index.as_chunks_mut::<8>().0.iter_mut().zip([initialized, finalized, session.slot.id])
         {
             destination.copy_from_slice(&number.to_le_bytes());
         }

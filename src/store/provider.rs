@@ -210,7 +210,7 @@ fn decode_hex(line: &[u8]) -> Option<Secret> {
     if line.len() != 64 {
         return None;
     }
-    for (byte, pair) in key.iter_mut().zip(line.chunks_exact(2)) {
+    for (byte, pair) in key.iter_mut().zip(line.as_chunks::<2>().0) {
         *byte = digit(pair[0])? << 4 | digit(pair[1])?;
     }
     Some(key)
@@ -221,7 +221,7 @@ fn format_key_file(key: &Secret) -> Secret {
     let mut text = Secret::zeroed(KEY_FILE_HEADER.len() + 65);
     let (head, digits) = text.split_at_mut(KEY_FILE_HEADER.len());
     head.copy_from_slice(KEY_FILE_HEADER.as_bytes());
-    for (pair, byte) in digits.chunks_exact_mut(2).zip(key.iter()) {
+    for (pair, byte) in digits.as_chunks_mut::<2>().0.iter_mut().zip(key.iter()) {
         let hex = b"0123456789abcdef";
         pair.copy_from_slice(&[hex[usize::from(byte >> 4)], hex[usize::from(byte & 15)]]);
     }

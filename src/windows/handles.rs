@@ -33,8 +33,7 @@ impl Provider {
 impl<T> CngHandles<T> {
     pub(crate) fn add(&self, value: T) -> Result<usize> {
         static NEXT_HANDLE: AtomicUsize = AtomicUsize::new(0x5352_0000);
-        let handle =
-            NEXT_HANDLE.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |next| next.checked_add(1));
+        let handle = NEXT_HANDLE.try_update(Ordering::Relaxed, Ordering::Relaxed, |next| next.checked_add(1));
         let handle = handle.map_err(|_| NTE_NO_MEMORY)?;
         locked(&self.0).insert(handle, Arc::new(value));
         Ok(handle)

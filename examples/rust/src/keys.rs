@@ -11,13 +11,13 @@ use cryptoki::mechanism::{Mechanism, MechanismType};
 use cryptoki::object::{Attribute, AttributeType, KeyType, ObjectClass, ObjectHandle};
 use cryptoki::session::Session;
 use cryptoki::slot::Slot;
-use ring::agreement::{agree_ephemeral, EphemeralPrivateKey, UnparsedPublicKey as Peer, ECDH_P256};
+use ring::agreement::{ECDH_P256, EphemeralPrivateKey, UnparsedPublicKey as Peer, agree_ephemeral};
 use ring::rand::SystemRandom;
 use ring::signature::{
-    RsaPublicKeyComponents, UnparsedPublicKey, ECDSA_P256_SHA256_FIXED, ED25519, RSA_PSS_2048_8192_SHA256,
+    ECDSA_P256_SHA256_FIXED, ED25519, RSA_PSS_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
 };
 
-use crate::{bytes, find, refused, Outcome};
+use crate::{Outcome, bytes, find, refused};
 
 const TEXT: &[u8] = b"what the example signs";
 /// The curves' object identifiers, DER.

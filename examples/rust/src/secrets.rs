@@ -1,14 +1,14 @@
 //! Secret keys: encryption and wrapping.
 
 use cryptoki::error::RvError;
-use cryptoki::mechanism::aead::GcmParams;
 use cryptoki::mechanism::Mechanism;
+use cryptoki::mechanism::aead::GcmParams;
 use cryptoki::object::{Attribute, AttributeType, KeyType, ObjectClass, ObjectHandle};
 use cryptoki::session::Session;
-use ring::aead::{Aad, LessSafeKey, Nonce, UnboundKey, AES_256_GCM};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hmac;
 
-use crate::{bytes, refused, Outcome};
+use crate::{Outcome, bytes, refused};
 
 /// A key that is outside the token too, to compare results.
 const KNOWN: [u8; 32] = [7; 32];

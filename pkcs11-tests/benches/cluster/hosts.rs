@@ -263,9 +263,9 @@ fn random_ed25519_pem(random: &mut impl std::io::Read) -> String {
 /// Encodes as Base64. The length must be a multiple of three.
 fn base64(bytes: &[u8]) -> String {
     const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let four = |part: &[u8]| {
+    let four = |part: &[u8; 3]| {
         let number = u32::from_be_bytes([0, part[0], part[1], part[2]]);
         [18, 12, 6, 0].map(|shift| char::from(LETTERS[(number >> shift & 63) as usize]))
     };
-    bytes.chunks_exact(3).flat_map(four).collect()
+    bytes.as_chunks::<3>().0.iter().flat_map(four).collect()
 }

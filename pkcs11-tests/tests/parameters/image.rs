@@ -126,7 +126,7 @@ impl ParameterImage {
             return self.pointers[position].1.mutate(rng);
         }
         // A zero word may be a NULL pointer, so a structure that has one is not filled with random bytes.
-        let open = self.bytes.chunks_exact(WORD_SIZE).any(|word| word == [0; WORD_SIZE]);
+        let open = self.bytes.as_chunks().0.contains(&[0; WORD_SIZE]);
         if self.pointers.is_empty() && !open && rng.next_below(4) == 0 {
             return self.bytes.iter_mut().for_each(|byte| *byte = rng.next_u64() as u8);
         }

@@ -21,7 +21,7 @@ const REPEATED_GCM_PASSES: usize = 8;
 
 /// The functions that poll the token file. Most calls reach them only once the last poll is 25 ms old, so the load of the
 /// machine decides how often.
-const POLLS: [&str; 2] = ["Token::refresh_and_get_store", "Token::check_ready"];
+const POLLS: [&str; 2] = ["Token>::refresh_and_get_store", "Token>::check_ready"];
 
 /// Returns how many of a call's instructions in [`POLLS`] are left out of its count.
 fn polling_allowance(name: &str) -> u64 {

@@ -171,7 +171,7 @@ pub(crate) fn log_in(
         };
         failure.caused_by(error)
     })?;
-    let password = Some(password).filter(|_| !is_terminal_login);
+    let password = (!is_terminal_login).then_some(password);
     if !context.interactive {
         context.password = password.clone();
     }

@@ -121,7 +121,7 @@ struct ExposureDetails {
 impl ExposureDetails {
     fn new(exposure: &exposure::Exposure, reader: &DescribedKey<'_>, id: &str) -> ExposureDetails {
         let concerns_trust = [CKA_WRAP, CKA_TRUSTED].into_iter().any(|kind| reader.flag(kind) == Some(true));
-        let risks = Some(&exposure.trust_risks).filter(|_| concerns_trust);
+        let risks = concerns_trust.then_some(&exposure.trust_risks);
         ExposureDetails {
             leaves_token: exposure.describe_exits(),
             as_parent: exposure.children.map(|children| render_hint(children.description())),

@@ -58,7 +58,7 @@ fn prime(bits: usize, digits: &str, added: u32) -> Vec<u8> {
     let byte = |pair: &[u8]| pair.iter().fold(0, |byte, digit| byte << 4 | hex_digit_value(*digit));
     let mut prime = vec![0xff; bits / 8];
     let middle = 8..bits / 8 - 8;
-    for (byte_of, pair) in prime[middle.clone()].iter_mut().zip(digits.as_bytes().chunks_exact(2)) {
+    for (byte_of, pair) in prime[middle.clone()].iter_mut().zip(digits.as_bytes().as_chunks::<2>().0) {
         *byte_of = byte(pair);
     }
     // The RFC's formula multiplies the digits plus the offset by 2^64, then subtracts 1. The subtraction sets the low

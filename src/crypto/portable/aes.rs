@@ -231,7 +231,7 @@ impl BlockCipher {
             }
             Chain::Cbc(chain) => {
                 self.schedule.decrypt(blocks);
-                for (block, sealed) in blocks.iter_mut().zip(input.chunks_exact(16)) {
+                for (block, sealed) in blocks.iter_mut().zip(input.as_chunks::<16>().0) {
                     xor(block, chain);
                     chain.copy_from_slice(sealed);
                 }

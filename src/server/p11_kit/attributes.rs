@@ -314,7 +314,11 @@ fn write_attribute_value(
         WireFormat::Number => exchange.response.number(number(value)),
         WireFormat::Numbers => {
             exchange.response.uint32(value.len() / ULONG_SIZE);
-            value.chunks_exact(ULONG_SIZE).for_each(|bytes| exchange.response.number(number(bytes)));
+            value
+                .as_chunks::<ULONG_SIZE>()
+                .0
+                .iter()
+                .for_each(|bytes| exchange.response.number(number(bytes)));
         }
         WireFormat::Template => exchange.response.uint32(0),
         WireFormat::Bytes => exchange.response.array(bytes),

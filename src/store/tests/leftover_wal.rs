@@ -163,7 +163,7 @@ fn wal_that_would_damage_the_token_cannot_be_applied() {
 
 /// Returns the last version of each page in a WAL, in the order in which a checkpoint writes them.
 fn list_pages(wal: &[u8]) -> std::collections::BTreeMap<usize, &[u8]> {
-    let frames = wal[32..].chunks_exact(24 + PAGE_SIZE);
+    let frames = wal[32..].as_chunks::<{ 24 + PAGE_SIZE }>().0.iter();
     frames
         .map(|frame| (u32::from_be_bytes(frame[..4].try_into().unwrap()) as usize - 1, &frame[24..]))
         .collect()

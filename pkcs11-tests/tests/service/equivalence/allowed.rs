@@ -136,7 +136,7 @@ fn find_tolerated_restore_difference(model: &Model, step: &Step, remote: &str) -
 pub fn find_orphaned_key_copy(model: &Model) -> Option<(String, String)> {
     model.objects.iter().find_map(|(name, object)| {
         let is_orphaned = object.is_disrupted && !model.objects.contains_key(object.copy_of.as_ref()?);
-        Some((name.clone(), object.session.clone()?)).filter(|_| is_orphaned)
+        is_orphaned.then_some((name.clone(), object.session.clone()?))
     })
 }
 

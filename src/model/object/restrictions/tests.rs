@@ -211,7 +211,7 @@ proptest! {
             match action {
                 0 => hosts[host].record_changes(by, &suspension_template(value), None),
                 1 => hosts[host].record_changes(by, &suspension_template(value), Some(one)),
-                2 => hosts[host].record_sharing(by, BOB_USER_ID, value, Some(one).filter(|_| version > 0)),
+                2 => hosts[host].record_sharing(by, BOB_USER_ID, value, (version > 0).then_some(one)),
                 _ => {
                     let other = hosts[version].clone();
                     hosts[host].merge(&other);
