@@ -3,7 +3,7 @@
 //! unused.
 
 use crate::{Curve, Secret};
-use ecdsa::signature::hazmat::{PrehashSigner, PrehashVerifier};
+use ecdsa::signature::hazmat::{PrehashSigner, PrehashVerifier, RandomizedPrehashSigner};
 use ecdsa::{Signature, SigningKey, VerifyingKey};
 use p256::elliptic_curve::{self, ecdh, sec1::ToSec1Point};
 use strongroom_base::error::{Error, Result};
@@ -46,9 +46,13 @@ macro_rules! curves {
             pub fn sign(&self, prehash: &[u8], signature: &mut [u8]) -> Result<()> {
                 match self {
                     $($(#[$when])* Self::$name(key, _) => {
-                        let prehash = normalize_prehash(prehash, Curve::$name);
-                        let made: Signature<$curve> =
-                            key.sign_prehash(&prehash).map_err(|e| Error::FunctionFailed.because(e))?;
+                        // Releases up to 0.6.0 gave different P-521 digests one deterministic nonce (SECURITY.md). A new
+                        // signature with a nonce that they have used would reveal the key.
+                        let made = match Curve::$name {
+                            Curve::P521 => key.sign_prehash_with_rng(&mut getrandom::SysRng, prehash),
+                            _ => key.sign_prehash(prehash),
+                        };
+                        let made: Signature<$curve> = made.map_err(|e| Error::FunctionFailed.because(e))?;
                         write(signature, &made.to_bytes())
                     })*
                 }
@@ -101,8 +105,7 @@ macro_rules! curves {
                         // Normalise to low-s form first: `k256` rejects signatures with a high s, following Bitcoin,
                         // although standard ECDSA accepts both.
                         let signature = signature.normalize_s();
-                        key.verify_prehash(&normalize_prehash(prehash, Curve::$name), &signature)
-                            .map_err(|_| Error::SignatureInvalid)
+                        key.verify_prehash(prehash, &signature).map_err(|_| Error::SignatureInvalid)
                     })*
                 }
             }
@@ -156,35 +159,27 @@ fn pad_scalar(curve: Curve, scalar: &[u8]) -> Result<Secret> {
     Ok(out)
 }
 
-/// Pads or truncates a digest to the field length. RustCrypto rejects a digest shorter than half the field, so a short
-/// one is left-padded with zeros, which preserves its value.
-fn normalize_prehash(prehash: &[u8], curve: Curve) -> std::borrow::Cow<'_, [u8]> {
-    let length = curve.field_length();
-    if prehash.len() >= length {
-        return leftmost_bits(&prehash[..length], curve).into();
-    }
-    let mut padded = vec![0; length - prehash.len()];
-    padded.extend_from_slice(prehash);
-    padded.into()
-}
-
-/// Truncates a digest to the bit length of the group order, keeping the leftmost bits. This matters for P-521, where 66
-/// bytes are seven bits too many.
-fn leftmost_bits(prehash: &[u8], curve: Curve) -> Vec<u8> {
-    let shift = 8 * prehash.len() as u32 - curve.bits();
-    let mut carry = 0u16;
-    let shifted = prehash.iter().map(|byte| {
-        let wide = carry << 8 | u16::from(*byte);
-        carry = wide & ((1 << shift) - 1);
-        (wide >> shift) as u8
-    });
-    shifted.collect()
-}
-
 fn write(out: &mut [u8], bytes: &[u8]) -> Result<()> {
     if out.len() != bytes.len() {
         return Err(Error::GeneralError);
     }
     out.copy_from_slice(bytes);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn similar_p521_digests_never_share_a_nonce() {
+        let key = PrivateKey::new(Curve::P521, &[7; 65]).unwrap();
+        let r_of = |last| {
+            let mut signature = [0; 132];
+            key.sign(&[&[9; 63][..], &[last]].concat(), &mut signature).unwrap();
+            signature[..66].to_vec()
+        };
+        assert_ne!(r_of(1), r_of(2));
+        assert_ne!(r_of(1), r_of(1));
+    }
 }
