@@ -29,7 +29,7 @@ const RECENT: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Verdict {
+pub enum ReconcileVerdict {
     AccountedFor,
     Unaccounted,
     CannotTell,
@@ -79,7 +79,7 @@ impl Doubts {
 
 #[derive(Serialize)]
 pub struct Reconciliation {
-    pub result: Verdict,
+    pub result: ReconcileVerdict,
     /// The SHA-256 of the SubjectPublicKeyInfo of each version that was examined.
     pub public_keys: Vec<String>,
     pub since: Option<String>,
@@ -136,9 +136,9 @@ pub fn reconcile(
     signatures.retain(|signature| signature.state != SignatureState::Found);
     let has_unaccounted = signatures.iter().any(|signature| signature.state == SignatureState::Unaccounted);
     let result = match has_unaccounted {
-        true if search.skipped.is_empty() => Verdict::Unaccounted,
-        false if doubts.listed.is_empty() => Verdict::AccountedFor,
-        _ => Verdict::CannotTell,
+        true if search.skipped.is_empty() => ReconcileVerdict::Unaccounted,
+        false if doubts.listed.is_empty() => ReconcileVerdict::AccountedFor,
+        _ => ReconcileVerdict::CannotTell,
     };
     Ok(Reconciliation {
         result,

@@ -150,7 +150,7 @@ mod tests {
 
     /// The commands that change neither a token nor its service. A name also stands for its subcommands.
     const READING_COMMANDS: &str = "agent, approver change-passphrase, approver keygen, approver list, approver show, audit export, audit follow, \
-        audit key, audit list, audit verify, backup list, backup recovery-key, backup schedule show, backup verify, bench, \
+        audit key, audit list, audit reconcile, audit verify, backup list, backup recovery-key, backup schedule show, backup verify, bench, \
         cluster check-rollout, cluster info, cluster list, cluster status, cluster verify, completions, crypto, doctor, \
         expiring, explain, install-library, interactive, key generate-file, key info, key list, key versions, key wrap, \
         key wrap-for, man, mechanism, quorum list, quorum show, reset list, seal status, serve clients, serve status, \

@@ -25,7 +25,7 @@ use strongroom_operations::certificate::bytes;
 use strongroom_operations::key::find::find_namesakes;
 use strongroom_operations::reconcile::logs::AuditLogs;
 use strongroom_operations::reconcile::{
-    DoubtReason, LoggedSignature, Reconciliation, SignatureState, Verdict, list_files, reconcile,
+    DoubtReason, LoggedSignature, ReconcileVerdict, Reconciliation, SignatureState, list_files, reconcile,
 };
 use strongroom_protocol::admin::requests::audit::ExportAuditLog;
 
@@ -79,9 +79,9 @@ impl Run for Reconcile {
             if context.options.json { write_json(&mut out, &report) } else { write_text(&mut out, &report) };
         check_written(written.and_then(|()| out.flush()));
         match report.result {
-            Verdict::AccountedFor => Ok(Output::silent()),
-            Verdict::Unaccounted => Err(Failure::reported().code(UNACCOUNTED_EXIT_CODE)),
-            Verdict::CannotTell => Err(Failure::reported()),
+            ReconcileVerdict::AccountedFor => Ok(Output::silent()),
+            ReconcileVerdict::Unaccounted => Err(Failure::reported().code(UNACCOUNTED_EXIT_CODE)),
+            ReconcileVerdict::CannotTell => Err(Failure::reported()),
         }
     }
 }
@@ -221,12 +221,12 @@ fn summarize(report: &Reconciliation) -> String {
     let count = |state| report.not_found.iter().filter(|signature| signature.state == state).count();
     let (total, missing) = (format_count(report.signatures, "signature"), count(SignatureState::Unaccounted));
     match report.result {
-        Verdict::AccountedFor => format!("All accounted for: {total}."),
-        Verdict::Unaccounted => format!("Unaccounted: {missing} of {total}."),
-        Verdict::CannotTell if missing > 0 => {
+        ReconcileVerdict::AccountedFor => format!("All accounted for: {total}."),
+        ReconcileVerdict::Unaccounted => format!("Unaccounted: {missing} of {total}."),
+        ReconcileVerdict::CannotTell if missing > 0 => {
             format!("Cannot tell: something was skipped, and the rest lacks {missing} of {total}.")
         }
-        Verdict::CannotTell => {
+        ReconcileVerdict::CannotTell => {
             "Cannot tell: the key may have made signatures that the logs do not identify.".to_owned()
         }
     }
@@ -235,7 +235,7 @@ fn summarize(report: &Reconciliation) -> String {
 /// Writes the same envelope as other commands: the report is `data` after a success, and `shown` after a failure.
 fn write_json(out: &mut impl Write, report: &Reconciliation) -> io::Result<()> {
     match report.result {
-        Verdict::AccountedFor => write!(out, "{{\"error_code\":0,\"data\":")?,
+        ReconcileVerdict::AccountedFor => write!(out, "{{\"error_code\":0,\"data\":")?,
         _ => write!(out, "{{\"error_code\":1,\"data\":\"{}\",\"shown\":", summarize(report))?,
     }
     report.serialize(&mut serde_json::Serializer::with_formatter(&mut *out, EscapingFormatter))?;

@@ -134,6 +134,13 @@ fn ml_kem(set: ml_kem::Set, rng: &mut InputGenerator) {
     let theirs = portable::ml_kem::PrivateKey::from_seed(set, &seed).unwrap();
     let public = theirs.public().unwrap();
     assert_eq!((ours.expanded(), ours.public()), (theirs.expanded(), Ok(public.clone())));
+    // Each backend accepts an ephemeral key of the other, which includes a round trip.
+    let ephemeral = aws_lc::ml_kem::PrivateKey::generate_ephemeral(set).unwrap();
+    let taken = portable::ml_kem::PrivateKey::from_expanded(set, &ephemeral.expanded().unwrap());
+    assert_eq!(taken.unwrap().public(), ephemeral.public());
+    let ephemeral = portable::ml_kem::PrivateKey::generate_ephemeral(set).unwrap();
+    let taken = aws_lc::ml_kem::PrivateKey::from_expanded(set, &ephemeral.expanded().unwrap());
+    assert_eq!(taken.unwrap().public(), ephemeral.public());
     let expanded = ours.expanded().unwrap();
     for input in [expanded.to_vec(), rng.flip_bit(&expanded)] {
         let taken = aws_lc::ml_kem::PrivateKey::from_expanded(set, &input).map(|key| key.public());
