@@ -15,7 +15,12 @@ pub fn include_directive(_: TokenStream) -> TokenStream {
         std::env::var_os("LIBRARY_DEPENDENCY_FILE").and_then(|file| std::fs::read_to_string(file).ok());
     let mut candidates = rule.as_deref().and_then(read_target).into_iter().flatten();
     let directive = match candidates.find(|path| Path::new(path).is_file()) {
-        Some(path) => format!(".incbin \"{}\"", path.replace('\\', "\\\\").replace('"', "\\\"")),
+        Some(path) => {
+            // An incremental build assembles the directive again only if its text has changed.
+            let linked = std::fs::metadata(&path).and_then(|file| file.modified()).ok();
+            let path = path.replace('\\', "\\\\").replace('"', "\\\"");
+            format!(".incbin \"{path}\" /* {linked:?} */")
+        }
         None => ".error \"the linker has not reported where libstrongroom.so is\"".to_owned(),
     };
     TokenTree::from(Literal::string(&directive)).into()

@@ -12,12 +12,13 @@ const WORKSPACE: &str = r#"
     cp -r "$0/../.cargo" .
     mkdir -p src/{command/tests,module}
     cp "$0/../src/command/build.rs" src/command && cp "$0/../src/module/no-destructors.ld" src/module
+    mkdir src/embed && cp "$0/../src/embed/dependency_file.rs" src/embed
     package() { printf '%s\n[package]\nname = "%s"\nedition = "2024"\n[features]\naws-lc = []\n' "$2" "$1" >"src/$1/Cargo.toml"; }
     package command 'bin = [{ name = "strongroom", path = "main.rs" }]'
     package module 'lib = { name = "strongroom", path = "lib.rs", crate-type = ["cdylib"] }'
     echo 'fn main() { println!("{:?}", option_env!("BUILD_COMMIT")); }' >src/command/main.rs
     touch src/module/lib.rs src/command/tests/{cli,conformance,repository,security,service,vectors}.rs
-    printf '[workspace]\nresolver = "3"\nmembers = ["src/*"]\n[profile.optimised]\ninherits = "release"\n' >Cargo.toml
+    printf '[workspace]\nresolver = "3"\nmembers = ["src/command", "src/module"]\n[profile.optimised]\ninherits = "release"\n' >Cargo.toml
     cargo generate-lockfile --offline --quiet && commit
 "#;
 
