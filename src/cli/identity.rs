@@ -432,11 +432,8 @@ impl IdentityOptions {
             ));
         }
         let alternatives = "STRONGROOM_OFFICER_PASSWORD, or use --officer-password-file";
-        prompt_new_password(
-            &format!("Password for the officer {name}"),
-            alternatives,
-            password_length_range(slot),
-        )
+        let prompt = format!("Password for the officer {name}");
+        strip_generated_user(prompt_new_password(&prompt, alternatives, password_length_range(slot))?, name)
     }
 
     /// Reads a new password. Set `own` when users change their own password. In that case `--password-file`,
