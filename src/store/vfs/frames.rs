@@ -12,6 +12,11 @@ use rusqlite::ffi;
 use std::ffi::{c_int, c_void};
 use std::sync::OnceLock;
 
+// SQLite 3.55 writes a frame's page before its header. The header that ends a commit would then stay in the buffer, and a
+// commit that is not synced would be lost if the process were killed.
+const _: () =
+    assert!(ffi::SQLITE_VERSION_NUMBER < 3_055_000, "the buffer needs a frame's header before its page");
+
 /// Length of a frame header (SQLite file format, 4.1). The WAL's file header is longer.
 const FRAME_HEADER_LENGTH: usize = 24;
 /// The number of buffered WAL bytes at which the buffer is written out. SQLite's "unix" VFS accepts less than 128 KiB
