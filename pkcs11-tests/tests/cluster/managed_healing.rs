@@ -40,6 +40,10 @@ fn last_host_serves_and_names_one_command_after_its_witness_has_died(cluster: &m
     cluster.hosts[C].kill();
     cluster.start_reverted(A, &images[0]);
     cluster.hosts[B].kill();
+    wait_until("the host has noticed, and no longer refuses clients", || {
+        let log = cluster.hosts[A].log();
+        log.rfind("this host is stale") > log.rfind("the host refuses remote clients")
+    });
     cluster.assert_client_signs(&client, &key);
     let status = cluster.hosts[A].run(&["cluster", "status"]);
     let remedy = "cluster recover --remove hsm-b,hsm-c";
