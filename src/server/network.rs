@@ -177,7 +177,7 @@ async fn handshake<'a>(
     let verifier = Arc::new(HandshakeVerifier { token, has_alpn, from, client: OnceLock::new() });
     let groups = match server.config.require_hybrid_tls {
         true => vec![tls::X25519MLKEM768],
-        false => tls::key_exchange_groups(),
+        false => tls::groups_for_client(hello.client_hello().named_groups()),
     };
     let lacks_required_group = server.config.require_hybrid_tls
         && !hello.client_hello().named_groups().unwrap_or_default().contains(&tls::X25519MLKEM768.name());

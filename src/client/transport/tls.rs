@@ -18,7 +18,7 @@ use rustls::server::ParsedCertificate;
 use rustls::sign::SingleCertAndKey;
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, ClientConnection, CommonState, DigitallySignedStruct,
-    Error, SignatureScheme,
+    Error, NamedGroup, SignatureScheme,
 };
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -51,9 +51,19 @@ pub fn default_provider() -> CryptoProvider {
     CryptoProvider { kx_groups: key_exchange_groups(), ..ring::default_provider() }
 }
 
-/// The key exchange groups in the order of preference: the hybrid one, and the classical ones for older peers.
+/// The key exchange groups in the order of preference: the hybrid one, and the classical ones for older peers. X25519 must
+/// lead those, because a host of 0.6.0 chooses by the client's order.
 pub fn key_exchange_groups() -> Vec<&'static dyn SupportedKxGroup> {
-    [&[X25519MLKEM768], ring::DEFAULT_KX_GROUPS].concat()
+    vec![X25519MLKEM768, ring::kx_group::X25519, ring::kx_group::SECP256R1, ring::kx_group::SECP384R1]
+}
+
+/// The groups with which a host answers a client that has offered these. rustls would prefer P-384 to X25519, and so ask an
+/// earlier release for another key share.
+pub fn groups_for_client(offered: Option<&[NamedGroup]>) -> Vec<&'static dyn SupportedKxGroup> {
+    match offered.unwrap_or_default().contains(&NamedGroup::X25519) {
+        true => vec![X25519MLKEM768, ring::kx_group::X25519],
+        false => key_exchange_groups(),
+    }
 }
 
 pub fn provider() -> Arc<CryptoProvider> {

@@ -65,7 +65,8 @@ async fn accept(
     verifier: Arc<dyn ClientCertVerifier>,
 ) -> io::Result<ServerStream> {
     configure_socket(&hello.io.stream)?;
-    let mut config = ServerConfig::builder_with_provider(tls::provider())
+    let groups = tls::groups_for_client(hello.client_hello().named_groups());
+    let mut config = ServerConfig::builder_with_provider(tls::provider_with_groups(groups))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?
         .with_client_cert_verifier(verifier)
