@@ -69,7 +69,7 @@ fn exactly_the_withheld_signature_is_named_after_a_failover_and_a_rotation() {
     let busiest = hosts.iter().max_by_key(|host| count_uses(host)).expect("a host");
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            poll_slowly("the signatures go on", || {
+            poll_slowly("the signatures continue", || {
                 dist.join("3050").metadata().map_err(|error| error.to_string())
             });
             busiest.kill();

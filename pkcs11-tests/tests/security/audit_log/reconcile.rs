@@ -48,7 +48,7 @@ const SIGN: &str = "strongroom crypto sign release --data stolen";
 const AUDITING: &str = "strongroom key set-attribute release --name strongroom-audit-use --value";
 
 #[test]
-fn each_way_to_sign_with_the_command_is_named_or_cannot_be_told() {
+fn each_way_to_sign_with_the_command_is_named_or_raises_a_doubt() {
     let _guard = serial_guard();
     let rename =
         "strongroom key set-attribute release --name label --value other; strongroom key create release";
