@@ -174,8 +174,7 @@ impl XksProxy {
         let _ = stream.set_nodelay(true);
         let stream = pending_connections::ReadLimitedStream { stream, remaining: Some(MAX_HANDSHAKE_BYTES) };
         // Failed handshakes are not logged, because port scanners and load balancers cause them routinely.
-        let Some(Ok(mut stream)) = pending.within(READ_TIMEOUT, self.tls.acceptor().accept(stream)).await
-        else {
+        let Some(Ok(mut stream)) = pending.within(READ_TIMEOUT, self.tls.accept(stream)).await else {
             return;
         };
         stream.get_mut().0.remaining = None;

@@ -2,24 +2,29 @@
 //! certificates.
 
 use parking_lot::Mutex;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::failure::{Failure, failure};
-use strongroom_client::transport::tls::default_provider;
+use strongroom_client::transport::tls::{
+    CLASSICAL_GROUPS, X25519MLKEM768, classical_group_for_client, default_provider,
+};
 use strongroom_model::config::KmsConfig;
 use strongroom_model::x509::Certificate;
-use tokio_rustls::TlsAcceptor;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::server::{Acceptor, WebPkiClientVerifier};
 use tokio_rustls::rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig,
-    ServerConnection, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, NamedGroup, RootCertStore,
+    ServerConfig, ServerConnection, SignatureScheme,
 };
+use tokio_rustls::server::TlsStream;
 
 /// The minimum interval between checks for changed certificate files.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,11 +37,14 @@ struct TlsFiles {
     client_names: Vec<String>,
 }
 
+/// One configuration for each classical key exchange group. Each also has the hybrid group.
+type ConfigsByGroup = Vec<(NamedGroup, Arc<ServerConfig>)>;
+
 struct LoadedConfig {
     checked_at: Instant,
     /// The modification time of each file.
     modification_times: Vec<Option<SystemTime>>,
-    acceptor: TlsAcceptor,
+    configs: ConfigsByGroup,
 }
 
 /// A TLS acceptor that reloads its certificate and key files when they change.
@@ -65,8 +73,16 @@ impl TlsFiles {
         files.into_iter().flatten().map(|file| std::fs::metadata(file).ok()?.modified().ok()).collect()
     }
 
-    fn load_acceptor(&self) -> Result<TlsAcceptor, Failure> {
-        let provider = Arc::new(default_provider());
+    fn load_configs(&self) -> Result<ConfigsByGroup, Failure> {
+        let mut configs = Vec::new();
+        for group in CLASSICAL_GROUPS {
+            let provider = CryptoProvider { kx_groups: vec![X25519MLKEM768, group], ..default_provider() };
+            configs.push((group.name(), self.load_config(Arc::new(provider))?));
+        }
+        Ok(configs)
+    }
+
+    fn load_config(&self, provider: Arc<CryptoProvider>) -> Result<Arc<ServerConfig>, Failure> {
         let key = PrivateKeyDer::from_pem_file(&self.private_key);
         let key = key.map_err(|error| invalid_file_error(&self.private_key, error))?;
         let builder =
@@ -79,7 +95,7 @@ impl TlsFiles {
         let config = builder.with_single_cert(read_certificates(&self.certificate)?, key);
         let mut config = config.map_err(|error| invalid_file_error(&self.certificate, error))?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(TlsAcceptor::from(Arc::new(config)))
+        Ok(Arc::new(config))
     }
 
     fn build_client_verifier(
@@ -118,7 +134,7 @@ impl ReloadingTlsAcceptor {
         let current = LoadedConfig {
             checked_at: Instant::now(),
             modification_times: files.modification_times(),
-            acceptor: files.load_acceptor()?,
+            configs: files.load_configs()?,
         };
         Ok(ReloadingTlsAcceptor { files, current: Mutex::new(current) })
     }
@@ -128,18 +144,29 @@ impl ReloadingTlsAcceptor {
         self.files.client_ca.is_none() || client.peer_certificates().is_some()
     }
 
-    /// Returns the acceptor for the next connection, reloading the files if they changed. If they are invalid, logs a
-    /// warning and keeps the previous configuration.
-    pub(crate) fn acceptor(&self) -> TlsAcceptor {
+    /// Completes the handshake of a new connection.
+    pub(crate) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+    ) -> io::Result<TlsStream<S>> {
+        let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let group = classical_group_for_client(hello.client_hello().named_groups());
+        let config = self.config_for_group(group.name()).ok_or(io::ErrorKind::Unsupported)?;
+        hello.into_stream(config).await
+    }
+
+    /// Returns the configuration for the next connection, reloading the files if they changed. If they are invalid, logs
+    /// a warning and keeps the previous configuration.
+    fn config_for_group(&self, group: NamedGroup) -> Option<Arc<ServerConfig>> {
         let mut current = self.current.lock();
         if current.checked_at.elapsed() > RELOAD_CHECK_INTERVAL {
             current.checked_at = Instant::now();
             let modification_times = self.files.modification_times();
             if modification_times != current.modification_times {
                 current.modification_times = modification_times;
-                match self.files.load_acceptor() {
-                    Ok(acceptor) => {
-                        current.acceptor = acceptor;
+                match self.files.load_configs() {
+                    Ok(configs) => {
+                        current.configs = configs;
                         log::info!("the updated certificate files are now in use");
                     }
                     Err(failure) => {
@@ -152,7 +179,7 @@ impl ReloadingTlsAcceptor {
                 }
             }
         }
-        current.acceptor.clone()
+        current.configs.iter().find(|(name, _)| *name == group).map(|(_, config)| Arc::clone(config))
     }
 }
 

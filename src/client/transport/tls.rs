@@ -51,19 +51,25 @@ pub fn default_provider() -> CryptoProvider {
     CryptoProvider { kx_groups: key_exchange_groups(), ..ring::default_provider() }
 }
 
-/// The key exchange groups in the order of preference: the hybrid one, and the classical ones for older peers. X25519 must
-/// lead those, because a host of 0.6.0 chooses by the client's order.
-pub fn key_exchange_groups() -> Vec<&'static dyn SupportedKxGroup> {
-    vec![X25519MLKEM768, ring::kx_group::X25519, ring::kx_group::SECP256R1, ring::kx_group::SECP384R1]
+/// The key exchange groups for older peers. X25519 must lead them, because a host of 0.6.0 chooses by the client's order.
+pub static CLASSICAL_GROUPS: [&dyn SupportedKxGroup; 3] =
+    [ring::kx_group::X25519, ring::kx_group::SECP256R1, ring::kx_group::SECP384R1];
+
+/// The key exchange groups in the order of preference.
+fn key_exchange_groups() -> Vec<&'static dyn SupportedKxGroup> {
+    [&[X25519MLKEM768], &CLASSICAL_GROUPS[..]].concat()
 }
 
-/// The groups with which a host answers a client that has offered these. rustls would prefer P-384 to X25519, and so ask an
-/// earlier release for another key share.
+/// The only classical group that a server accepts from a client that has offered these: the first in the client's order,
+/// which is normally the one whose key share it has sent. Given several, rustls would prefer P-384, and ask for another.
+pub fn classical_group_for_client(offered: Option<&[NamedGroup]>) -> &'static dyn SupportedKxGroup {
+    let find = |name: &NamedGroup| CLASSICAL_GROUPS.into_iter().find(|group| group.name() == *name);
+    offered.unwrap_or_default().iter().find_map(find).unwrap_or(ring::kx_group::X25519)
+}
+
+/// The groups with which a host answers a client that has offered these.
 pub fn groups_for_client(offered: Option<&[NamedGroup]>) -> Vec<&'static dyn SupportedKxGroup> {
-    match offered.unwrap_or_default().contains(&NamedGroup::X25519) {
-        true => vec![X25519MLKEM768, ring::kx_group::X25519],
-        false => key_exchange_groups(),
-    }
+    vec![X25519MLKEM768, classical_group_for_client(offered)]
 }
 
 pub fn provider() -> Arc<CryptoProvider> {
