@@ -1,7 +1,8 @@
-//! Helpers for file paths: finding the parent directory, reporting I/O errors, and quoting for a shell.
+//! Helpers for file paths: finding the parent directory, reporting I/O errors, quoting for a shell, and the argument `-`.
 
 use crate::error::{Cause, Error};
-use std::io::ErrorKind;
+use std::fs::File;
+use std::io::{ErrorKind, Read};
 use std::path::Path;
 
 /// Converts an I/O error to a PKCS#11 error.
@@ -43,4 +44,32 @@ pub fn quoted(path: &Path) -> String {
     let name = path.display().to_string();
     let is_plain = name.chars().all(|c| c.is_alphanumeric() || r"\/:._-".contains(c));
     if is_plain { name } else { format!("\"{name}\"") }
+}
+
+/// The argument that means standard input or standard output, in place of a file's name.
+pub const STANDARD_STREAM: &str = "-";
+
+pub fn is_standard_stream(path: &Path) -> bool {
+    path.as_os_str() == STANDARD_STREAM
+}
+
+/// Opens a file that an argument names, or standard input for [`STANDARD_STREAM`].
+pub fn open_argument(path: &Path) -> std::io::Result<File> {
+    if is_standard_stream(path) { standard_input() } else { File::open(path) }
+}
+
+/// Reads all of what [`open_argument`] opens.
+pub fn read_argument(path: &Path) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    open_argument(path)?.read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Returns standard input without its buffer, which would keep a copy of a secret.
+pub fn standard_input() -> std::io::Result<File> {
+    #[cfg(unix)]
+    let copy = std::os::fd::AsFd::as_fd(&std::io::stdin()).try_clone_to_owned();
+    #[cfg(windows)]
+    let copy = std::os::windows::io::AsHandle::as_handle(&std::io::stdin()).try_clone_to_owned();
+    copy.map(File::from)
 }

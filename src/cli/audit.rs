@@ -19,6 +19,7 @@ use std::io::{self, BufReader, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::Code;
+use strongroom_base::path::is_standard_stream;
 use strongroom_base::text::printable_lines;
 use strongroom_files::output::{FileSensitivity, NewFile};
 use strongroom_keyfile::pem;
@@ -220,7 +221,7 @@ const WRITE_BUFFER_LENGTH: usize = 64 << 10;
 fn export_log(context: &mut Context, request: ExportAuditLog, output: Option<&Path>) -> CommandResult {
     context.authorize::<ExportAuditLog>(false)?;
     context.name_answering_host()?;
-    match output {
+    match output.filter(|path| !is_standard_stream(path)) {
         Some(path) => export_to_file(context, request, path)?,
         None => {
             write_export(context, request, &mut io::stdout(), &"standard output", io::stdout().is_terminal())?

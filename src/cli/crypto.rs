@@ -107,7 +107,7 @@ pub(crate) struct OperationOptions {
     data: InputOptions,
     #[command(flatten)]
     parameters: Parameters,
-    /// Write the result into this file, in binary [default: standard output, with signatures and ciphertexts in base64].
+    /// Write the result in binary into this file, or with - to standard output [default: standard output, with signatures and ciphertexts in base64].
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }

@@ -13,6 +13,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use strongroom_base::lock::locked;
+use strongroom_base::path::{STANDARD_STREAM, is_standard_stream};
 use strongroom_base::warning::print_stderr;
 
 /// A parsed command line: the subcommand's name, and the arguments that the user typed. Default values are not
@@ -89,7 +90,16 @@ impl CommandLine {
     pub(crate) fn input_files(&self, except: &[&str]) -> impl Iterator<Item = &Path> {
         let names = self.path_arguments.iter().filter(|name| !except.contains(&name.as_str()));
         let paths = names.flat_map(|name| &self.arguments[name]).map(Path::new);
+        let paths = paths.map(|path| if is_standard_stream(path) { Path::new("/dev/stdin") } else { path });
         paths.chain(self.descriptors.iter().map(PathBuf::as_path))
+    }
+
+    /// Returns each argument that names a file, or is among `others`, as often as it has the value `-`.
+    pub(crate) fn arguments_with_dash(&self, others: &[&str]) -> Vec<&str> {
+        let is_path = |name: &String| self.path_arguments.contains(name) || others.contains(&name.as_str());
+        let paths = self.arguments.iter().filter(|(name, _)| is_path(name));
+        let values = paths.flat_map(|(name, values)| values.iter().map(move |value| (name, value)));
+        values.filter(|(_, value)| *value == STANDARD_STREAM).map(|(name, _)| name.as_str()).collect()
     }
 
     pub(crate) fn has_argument(&self, name: &str) -> bool {

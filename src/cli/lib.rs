@@ -74,6 +74,7 @@ mod serve;
 mod slot;
 #[cfg(unix)]
 mod softhsm2;
+mod standard_streams;
 mod status;
 mod suggestions;
 #[cfg(unix)]
@@ -191,6 +192,7 @@ impl Arguments {
         output::set_typed_words(&self.words);
         output::standard_words::begin_command(&self.line.command);
         context.check_member_option()?;
+        standard_streams::check(&self.line, context.options.json)?;
         context.line = Arc::clone(&self.line);
         context.omits_report = false;
         #[cfg(unix)]

@@ -3,6 +3,7 @@
 use crate::context::Context;
 use crate::output::{Failure, failure};
 use std::path::{Path, PathBuf};
+use strongroom_base::path::is_standard_stream;
 use strongroom_files::output::{
     FileSensitivity, PendingFile, build_write_error, is_among, is_same_file, is_standard_output,
 };
@@ -92,6 +93,11 @@ pub(crate) fn open_output(
     contents: FileSensitivity,
     replaces_data: bool,
 ) -> Result<PendingFile, Failure> {
+    if is_standard_stream(path) {
+        reject_protected_output_path(context, Path::new("/dev/stdout"), false)?;
+        context.omits_report = true;
+        return PendingFile::standard_output().map_err(|error| build_write_error(path, &error));
+    }
     reject_protected_output_path(context, path, replaces_data)?;
     // In a pipe, `--json` still prints its object, after the result.
     context.omits_report = is_standard_output(path) && (path.is_file() || !context.options.json);

@@ -6,7 +6,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
 use strongroom_base::notices::queue_notice;
-use strongroom_base::path::parent_directory;
+use strongroom_base::path::{is_standard_stream, parent_directory};
 use strongroom_protocol::admin::report::{Failure, failure};
 use tempfile::{Builder, NamedTempFile, TempPath};
 
@@ -108,8 +108,11 @@ pub fn is_among<'a>(file: &Path, others: impl IntoIterator<Item = &'a Path>) -> 
         .any(|other| other.metadata().is_ok_and(|other| other.len() == length) && is_same_file(file, other))
 }
 
-/// Returns whether `path` is the pipe or the file to which standard output leads, as `/dev/stdout` is.
+/// Returns whether `path` is `-`, or the pipe or the file to which standard output leads, as `/dev/stdout` is.
 pub fn is_standard_output(path: &Path) -> bool {
+    if is_standard_stream(path) {
+        return true;
+    }
     #[cfg(unix)]
     if let (Ok(file), Ok(output)) = (path.metadata(), std::fs::metadata("/dev/stdout")) {
         use std::os::unix::fs::MetadataExt;
@@ -120,6 +123,9 @@ pub fn is_standard_output(path: &Path) -> bool {
 
 /// Returns the length of what replacing `path` would overwrite, if anything.
 pub fn overwritten_length(path: &Path) -> Option<u64> {
+    if is_standard_stream(path) {
+        return None;
+    }
     path.metadata().ok().filter(|file| file.is_file() && file.len() > 0).map(|file| file.len())
 }
 
@@ -138,6 +144,10 @@ impl PendingFile {
     /// Starts writing a file. If the file is new, only its owner can read it.
     pub fn new(path: &Path) -> io::Result<PendingFile> {
         PendingFile::with_contents(path, FileSensitivity::Secret, false)
+    }
+
+    pub fn standard_output() -> io::Result<PendingFile> {
+        Ok(PendingFile::InPlace { file: system::standard_output()?, needs_truncation: false })
     }
 
     /// Starts writing a file. `contents` sets the permissions of a new file; an existing file keeps its owner and

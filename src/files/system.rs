@@ -126,10 +126,6 @@ pub fn others_can_write(file: &Metadata) -> bool {
     file.mode() & 0o022 != 0
 }
 
-pub fn standard_input() -> io::Result<File> {
-    io::stdin().as_fd().try_clone_to_owned().map(File::from)
-}
-
 pub fn standard_output() -> io::Result<File> {
     io::stdout().as_fd().try_clone_to_owned().map(File::from)
 }

@@ -91,10 +91,6 @@ pub fn others_can_write(_: &Metadata) -> bool {
     false
 }
 
-pub fn standard_input() -> io::Result<File> {
-    io::stdin().as_handle().try_clone_to_owned().map(File::from)
-}
-
 pub fn standard_output() -> io::Result<File> {
     io::stdout().as_handle().try_clone_to_owned().map(File::from)
 }

@@ -12,6 +12,7 @@ use std::path::Path;
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::parse_hex;
 use strongroom_base::notices::note_skipped;
+use strongroom_base::path::{is_standard_stream, open_argument};
 use strongroom_crypto::Secret;
 use strongroom_crypto::der::{DerReader, OCTET_STRING, OID, SEQUENCE};
 use strongroom_crypto::pkcs8::{self, PrivateKey};
@@ -139,8 +140,8 @@ pub(crate) fn wrong_password_error(path: &Path) -> Failure {
 pub fn file(path: &Path) -> Result<Secret, Failure> {
     let read_error =
         |e: std::io::Error| failure!("{}: {e}.", path.display()).hint("name a file you can read.");
-    let file = std::fs::File::open(path).map_err(read_error)?;
-    if file.metadata().map_err(read_error)?.is_dir() {
+    let file = open_argument(path).map_err(read_error)?;
+    if file.metadata().is_ok_and(|file| file.is_dir()) {
         return Err(failure!("{}: this is a directory.", path.display()));
     }
     let mut bytes = Vec::new();
@@ -156,6 +157,9 @@ pub fn file(path: &Path) -> Result<Secret, Failure> {
 
 /// Returns the file name without its extension. This is the default label if the file contains no name.
 pub fn default_label_from_path(path: &Path) -> String {
+    if is_standard_stream(path) {
+        return "stdin".into();
+    }
     path.file_stem().map(OsStr::to_string_lossy).unwrap_or_default().into_owned()
 }
 

@@ -9,6 +9,7 @@ mod issuers;
 mod names;
 mod replaced_files;
 mod returning_rights;
+mod standard_streams;
 
 use crate::options::cases::{Case, load_cases};
 use crate::options::sandbox::{Sandbox, fixture};

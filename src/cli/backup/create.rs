@@ -1,6 +1,6 @@
 //! `strongroom backup create`: writes a backup to a file of the machine where the command is typed.
 
-use super::download::download_backup;
+use super::download::{download_backup, print_backup};
 use super::secrets::RecipientOptions;
 use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output};
@@ -8,13 +8,14 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Code, printable};
 use strongroom_base::notices::queue_notice;
+use strongroom_base::path::is_standard_stream;
 use strongroom_model::backup::BackupHeader;
 
 #[derive(clap::Args)]
 pub(crate) struct BackupCreate {
     #[command(flatten)]
     recipients: RecipientOptions,
-    /// The file to create [default: a file in the destination directory, named after the token's label and the time].
+    /// The file to create, or - for standard output [default: a file in the destination directory, named after the token's label and the time].
     #[arg(long, value_name = "FILE", conflicts_with = "folder")]
     out: Option<PathBuf>,
     /// The destination directory [default: `backups` beside the token's file; on a client, the current directory].
@@ -59,6 +60,9 @@ impl BackupCreate {
         }
         let (recipients, out, folder) =
             (self.recipients.read(context.is_requesting)?, self.out.as_deref(), self.folder.as_deref());
+        if out.is_some_and(is_standard_stream) && !context.is_requesting {
+            return print_backup(context, recipients, self.partial);
+        }
         #[cfg(unix)]
         if context.remote_slot()?.is_none() {
             return super::local::create_backup(context, &recipients, out, folder, self.partial);

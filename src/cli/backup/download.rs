@@ -1,13 +1,15 @@
-//! Receives a backup from a host. The paths are this machine's, and are never sent; the host has no say in them.
+//! Receives a backup from a host, for a file or for standard output. The paths are this machine's, and are never sent; the host has no say in them.
 
 use super::create::describe_new_backup;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, FailureText, Output, failure};
 use crate::progress::Progress;
-use std::io::Write;
+use crate::protected_files::open_output;
+use std::io::{self, IsTerminal, Seek, Write};
 use std::path::Path;
 use std::time::SystemTime;
 use strongroom_base::notices::queue_notice;
+use strongroom_base::path::STANDARD_STREAM;
 use strongroom_base::time::unix_seconds;
 use strongroom_files::output::{FileSensitivity, NewFile, build_write_error};
 use strongroom_model::backup::{BackupFile, BackupHeader, Recipient, find_unused_path};
@@ -39,30 +41,77 @@ pub(super) fn download_backup(
     let mut file = NewFile::create(&provisional, FileSensitivity::Secret)?;
     let records = receive(context, build_request(recipients, is_partial), &mut file, &provisional)?;
 
-    let received = BackupFile::from_file(file.read_back()?, &provisional)
-        .map_err(|error| build_damaged_error().caused_by(error))?;
-    let (header, bytes) = (received.header.clone(), received.bytes);
-    let made = header.created_at().filter(|_| received.is_intact()).ok_or_else(build_damaged_error)?;
-    let path = out.map_or_else(|| name_in_folder(&header.label, made), Path::to_owned);
+    let backup = ReceivedBackup::check(&file, &provisional, records)?;
+    let path = out.map_or_else(|| name_in_folder(&backup.header.label, backup.made), Path::to_owned);
     file.commit_as(&path)?;
+    Ok(backup.confirm(context, &path)?.append_line(NEXT_STEP))
+}
 
-    let made = unix_seconds(made);
-    // A partial backup must not silence the warning that a backup is overdue.
-    if header.lacks.is_none()
-        && let Err(failure) = context.administer(ConfirmBackup { made }).inspect_err(Failure::log)
-    {
-        let (reason, _) = failure.message_and_advice();
-        queue_notice(format!(
-            "The backup is complete, but the host may not have recorded it as its last one: {reason}."
-        ));
+/// Writes a new backup to standard output, of which a pipe gets nothing until the backup is complete and checked.
+pub(super) fn print_backup(
+    context: &mut Context,
+    recipients: Vec<Recipient>,
+    is_partial: bool,
+) -> CommandResult {
+    if io::stdout().is_terminal() {
+        return Err(Failure::usage("A backup is binary, and standard output is a terminal.")
+            .hint("redirect it to a file or a pipe, or name a file with --out."));
     }
-    if context.session()?.hosts().is_ok_and(|host| host.is_partitioned) {
-        queue_notice(
-            "Warning: the host is stale, so its backup may lack changes made on other hosts.".into(),
-        );
+    context.authorize::<CreateBackup>(false)?;
+    let name = Path::new(STANDARD_STREAM);
+    let mut output = open_output(context, name, FileSensitivity::Secret, false)?;
+    // This file never gets its name.
+    let spool = find_unused_path(&std::env::temp_dir().join(BackupHeader::file_name("", SystemTime::now())));
+    let mut file = NewFile::create(&spool, FileSensitivity::Secret)?;
+    let records = receive(context, build_request(recipients, is_partial), &mut file, &spool)?;
+    let backup = ReceivedBackup::check(&file, &spool, records)?;
+    let mut contents = file.read_back()?;
+    contents
+        .rewind()
+        .and_then(|()| io::copy(&mut contents, &mut output))
+        .map_err(|error| failure!("Standard output: {error}; the backup is not complete."))?;
+    backup.confirm(context, name)?;
+    queue_notice(format!("The backup has {records} records and {} bytes. {NEXT_STEP}", backup.bytes));
+    Ok(Output::silent())
+}
+
+/// A backup that has arrived whole.
+struct ReceivedBackup {
+    header: BackupHeader,
+    made: SystemTime,
+    bytes: u64,
+    records: u64,
+}
+
+impl ReceivedBackup {
+    fn check(file: &NewFile, path: &Path, records: u64) -> Result<ReceivedBackup, Failure> {
+        let received = BackupFile::from_file(file.read_back()?, path)
+            .map_err(|error| build_damaged_error().caused_by(error))?;
+        let (header, bytes) = (received.header.clone(), received.bytes);
+        let made = header.created_at().filter(|_| received.is_intact()).ok_or_else(build_damaged_error)?;
+        Ok(ReceivedBackup { header, made, bytes, records })
     }
-    context.name_answering_host()?;
-    Ok(describe_new_backup(&path, &header, bytes, records).append_line(NEXT_STEP))
+
+    /// Tells the host that the backup is stored, and describes it.
+    fn confirm(&self, context: &mut Context, path: &Path) -> CommandResult {
+        let made = unix_seconds(self.made);
+        // A partial backup must not silence the warning that a backup is overdue.
+        if self.header.lacks.is_none()
+            && let Err(failure) = context.administer(ConfirmBackup { made }).inspect_err(Failure::log)
+        {
+            let (reason, _) = failure.message_and_advice();
+            queue_notice(format!(
+                "The backup is complete, but the host may not have recorded it as its last one: {reason}."
+            ));
+        }
+        if context.session()?.hosts().is_ok_and(|host| host.is_partitioned) {
+            queue_notice(
+                "Warning: the host is stale, so its backup may lack changes made on other hosts.".into(),
+            );
+        }
+        context.name_answering_host()?;
+        Ok(describe_new_backup(path, &self.header, self.bytes, self.records))
+    }
 }
 
 fn create_folder(folder: &Path) -> Result<(), Failure> {

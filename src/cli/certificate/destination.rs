@@ -6,7 +6,8 @@ use crate::output::{CommandResult, Failure, Output, failure};
 use crate::protected_files::{open_output, reject_protected_output_path};
 use serde_json::{Value as Json, json};
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use strongroom_base::path::is_standard_stream;
 use strongroom_files::output::{FileSensitivity, build_write_error, is_standard_output};
 use strongroom_keyfile::pem;
 use strongroom_operations::certificate::unsigned::{PEM_LABEL, UnsignedCertificate};
@@ -23,6 +24,10 @@ pub(crate) struct DocumentOutput {
 }
 
 impl DocumentOutput {
+    fn file(&self) -> Option<&Path> {
+        self.path.as_deref().filter(|path| !is_standard_stream(path))
+    }
+
     pub(crate) fn is_standard_output(&self) -> bool {
         self.path.as_deref().is_none_or(is_standard_output)
     }
@@ -30,8 +35,8 @@ impl DocumentOutput {
     /// Fails if the output file exists and `--force` is not set. Call this before signing, so that a certificate is not
     /// issued and then lost.
     pub(crate) fn check_can_write(&self, context: &mut Context) -> Result<(), Failure> {
-        self.path.iter().try_for_each(|path| reject_protected_output_path(context, path, false))?;
-        match &self.path {
+        self.file().iter().try_for_each(|path| reject_protected_output_path(context, path, false))?;
+        match self.file() {
             Some(path) if !self.force && path.is_file() => {
                 Err(failure!("{} already exists, and was not overwritten.", path.display())
                     .hint("add --force to replace the file, or specify another file with --out."))
@@ -59,7 +64,7 @@ impl DocumentOutput {
     /// `data` is printed instead of the PEM if `--json` is used without `--out`.
     pub(crate) fn write(&self, context: &mut Context, what: &str, text: &str, data: Json) -> CommandResult {
         self.check_can_write(context)?;
-        let Some(path) = self.path.as_deref().filter(|_| self.force) else {
+        let Some(path) = self.file().filter(|_| self.force) else {
             return write_public_data(what, self.path.as_deref(), text.into(), |_| data.clone());
         };
         let mut draft = open_output(context, path, FileSensitivity::Public, false)?;

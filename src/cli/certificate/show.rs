@@ -11,6 +11,7 @@ use std::path::Path;
 use std::time::SystemTime;
 use strongroom_base::error::printable;
 use strongroom_base::format::hex;
+use strongroom_base::path::is_standard_stream;
 use strongroom_crypto::Hash;
 use strongroom_model::x509::names::{format_name, format_rfc4514};
 use strongroom_model::x509::{Certificate, has_unreadable_dates};
@@ -183,6 +184,9 @@ fn show_file(path: &Path) -> CommandResult {
 /// certificate in the token that has this label or ID.
 pub(crate) fn show(context: &mut Context, name: &str) -> CommandResult {
     let path = Path::new(name);
+    if is_standard_stream(path) {
+        return show_file(path);
+    }
     let (session, found) = if path.exists() && !path.is_dir() {
         let failure = match show_file(path) {
             Ok(output) => return Ok(output),

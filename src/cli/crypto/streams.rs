@@ -10,16 +10,17 @@ use serde_json::{Value as Json, json};
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use strongroom_base::notices::queue_notice;
+use strongroom_base::path::{is_standard_stream, read_argument, standard_input};
 use strongroom_base::warning::print_stderr;
 use strongroom_files::output::{
     FileSensitivity, PendingFile, build_write_error, is_same_file, is_standard_output, overwritten_length,
 };
-use strongroom_files::system::{self, END_OF_INPUT};
+use strongroom_files::system::END_OF_INPUT;
 use strongroom_operations::crypto::input::{InputSource, build_input_read_error};
 
 #[derive(clap::Args)]
 pub(crate) struct InputOptions {
-    /// The input file [default: standard input].
+    /// The input file, or - for standard input [default: standard input].
     #[arg(value_name = "FILE", conflicts_with_all = ["data", "data_path"])]
     pub(super) file: Option<PathBuf>,
     /// The data as text.
@@ -38,7 +39,7 @@ pub(crate) fn decode_base64_argument(text: &str) -> Result<Vec<u8>, Failure> {
 }
 
 pub(crate) fn read_input_file(path: &Path) -> Result<Vec<u8>, Failure> {
-    std::fs::read(path).map_err(|error| build_input_read_error(&path.display().to_string(), &error))
+    read_argument(path).map_err(|error| build_input_read_error(&path.display().to_string(), &error))
 }
 
 pub(super) const EMPTIED_INPUT: &str = "Standard output leads to an input file, which the shell has emptied.";
@@ -50,9 +51,14 @@ pub(super) fn empty_output_file() -> Option<&'static Path> {
 }
 
 impl InputOptions {
+    /// Returns the input's file, or `None` for standard input and for `--data`.
+    fn path(&self) -> Option<&Path> {
+        self.file.as_deref().or(self.data_path.as_deref()).filter(|path| !is_standard_stream(path))
+    }
+
     /// Returns whether the input comes from this file.
     fn reads(&self, file: &Path) -> bool {
-        let input = self.file.as_deref().or(self.data_path.as_deref()).unwrap_or(Path::new("/dev/stdin"));
+        let input = self.path().unwrap_or(Path::new("/dev/stdin"));
         self.data.is_none() && is_same_file(input, file)
     }
 
@@ -60,7 +66,7 @@ impl InputOptions {
         if empty_output_file().is_some_and(|file| self.reads(file)) {
             return Err(Failure::new(EMPTIED_INPUT).hint("write the result to another file."));
         }
-        match (&self.data, self.file.as_ref().or(self.data_path.as_ref())) {
+        match (&self.data, self.path()) {
             (Some(text), _) if self.base64 => decode_base64_argument(text).map(InputSource::from),
             (Some(text), _) => Ok(InputSource::from(text.clone().into_bytes())),
             (None, Some(path)) => InputSource::open_file(path),
@@ -70,7 +76,7 @@ impl InputOptions {
                         "Type the data, and end it with {END_OF_INPUT} on a line of its own.\n"
                     ));
                 }
-                InputSource::new("Standard input".to_owned(), system::standard_input())
+                InputSource::new("Standard input".to_owned(), standard_input())
             }
         }
     }

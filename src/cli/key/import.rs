@@ -27,6 +27,7 @@ use std::path::{Path, PathBuf};
 use strongroom_base::error::{Code, Error};
 use strongroom_base::format::hex;
 use strongroom_base::notices::{note_skipped, queue_notice};
+use strongroom_base::path::is_standard_stream;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
 use strongroom_model::object::Value;
@@ -206,7 +207,7 @@ impl ImportRow {
 fn expand_directories(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<PathBuf>, Failure> {
     let mut files = Vec::new();
     for path in paths {
-        if !path.is_dir() {
+        if is_standard_stream(path) || !path.is_dir() {
             files.push(path.clone());
             continue;
         }

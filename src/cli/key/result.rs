@@ -3,6 +3,7 @@
 use crate::output::{CommandResult, Output};
 use serde_json::{Value as Json, json};
 use std::path::Path;
+use strongroom_base::path::is_standard_stream;
 use strongroom_files::output::{FileSensitivity, write_new};
 
 /// Writes non-secret data to a new file with default (umask) permissions, or to standard output if `path` is `None`.
@@ -32,7 +33,7 @@ fn write_to_file_or_stdout(
     bytes: Vec<u8>,
     to_json: impl Fn(&[u8]) -> Json,
 ) -> CommandResult {
-    let Some(path) = path else {
+    let Some(path) = path.filter(|path| !is_standard_stream(path)) else {
         let json = to_json(&bytes);
         return Ok(Output::bytes(bytes, json));
     };

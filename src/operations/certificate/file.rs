@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use der::{Decode, Header, Reader as _, SliceReader};
 use std::path::Path;
 use strongroom_base::notices::note_skipped;
+use strongroom_base::path::read_argument;
 use strongroom_crypto::der::{DerReader, INTEGER, SEQUENCE};
 use strongroom_keyfile::pem;
 use strongroom_model::x509::{CertificateHead, has_unreadable_dates};
@@ -60,7 +61,7 @@ pub fn read_documents(
 ) -> Result<Vec<(DocumentKind, Vec<u8>)>, Failure> {
     let name = path.display();
     let bytes =
-        std::fs::read(path).map_err(|error| failure!("{name}: {error}.").hint("specify a readable file."))?;
+        read_argument(path).map_err(|error| failure!("{name}: {error}.").hint("specify a readable file."))?;
     let incomplete =
         |cause: &str| failure!("{name} {cause}.").hint("copy the whole file again from its source.");
     let unexpected = |found: &str| {

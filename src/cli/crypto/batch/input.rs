@@ -17,10 +17,11 @@ use std::io::{self, BufRead, BufReader, Bytes, IsTerminal};
 use std::path::{Path, PathBuf};
 use strongroom_base::format::{hex, parse_hex};
 use strongroom_base::notices::note_skipped;
+use strongroom_base::path::{is_standard_stream, standard_input};
 use strongroom_base::warning::print_stderr;
 use strongroom_crypto::Hash;
 use strongroom_files::output::is_same_file;
-use strongroom_files::system::{self, END_OF_INPUT};
+use strongroom_files::system::END_OF_INPUT;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::ParamShape;
 use strongroom_operations::batch::Batch;
@@ -101,7 +102,7 @@ impl Inputs {
         match self {
             Inputs::Files(_) => false,
             Inputs::FileList(list, _) | Inputs::Digests(list, _) => {
-                is_same_file(if list == "-" { Path::new("/dev/stdin") } else { list }, file)
+                is_same_file(if is_standard_stream(list) { Path::new("/dev/stdin") } else { list }, file)
             }
         }
     }
@@ -109,13 +110,13 @@ impl Inputs {
     pub(super) fn open(&self) -> Result<InputReader, Failure> {
         let (name, file) = match self {
             Inputs::Files(_) => return Ok(InputReader { inputs: self.clone(), list: None }),
-            Inputs::FileList(path, _) | Inputs::Digests(path, _) if path == Path::new("-") => {
+            Inputs::FileList(path, _) | Inputs::Digests(path, _) if is_standard_stream(path) => {
                 if io::stdin().is_terminal() {
                     print_stderr(format!(
                         "Type the list, and end it with {END_OF_INPUT} on a line of its own.\n"
                     ));
                 }
-                ("Standard input".to_owned(), system::standard_input())
+                ("Standard input".to_owned(), standard_input())
             }
             Inputs::FileList(path, _) | Inputs::Digests(path, _) => {
                 (path.display().to_string(), File::open(path))
