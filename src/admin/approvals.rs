@@ -143,11 +143,19 @@ impl Execute<AddApprover> for Host<'_> {
 impl Execute<ReplaceApprover> for Host<'_> {
     fn execute(&mut self, ReplaceApprover { name, key }: ReplaceApprover) -> CommandResult {
         let keys = self.token.closed_key_margins()?;
+        let former = self.token.registry()?.approvers.into_iter().find(|approver| approver.name == name);
         self.token.replace_approver(self.access(), &name, &key).map_err(|error| {
             self.map_registry_error(error, &format!("The key of {name} was not replaced"))
         })?;
         self.warn_about_weakened_keys(&keys)?;
         let fingerprint = key.fingerprint().to_string();
+        if let Some(former) = former {
+            self.note_change(
+                &format!("the key of {name}"),
+                former.key.fingerprint().to_string(),
+                fingerprint.clone(),
+            );
+        }
         let text = format!(
             "{name} now has the key {fingerprint}. The former key is revoked, and can never be registered again.\nA closed key that \
              {name} could open accepts the new key only after `strongroom key set-approvers`."
@@ -185,6 +193,14 @@ fn describe_quorum(registry: &Registry) -> Output {
     }
 }
 
+fn summarize_quorum(registry: &Registry) -> String {
+    registry
+        .quorum
+        .as_ref()
+        .map(|quorum| format!("{} of {}", quorum.needs, quorum.approvers.join(", ")))
+        .unwrap_or_default()
+}
+
 impl Execute<ShowQuorum> for Host<'_> {
     fn execute(&mut self, _: ShowQuorum) -> CommandResult {
         Ok(describe_quorum(&self.token.registry()?))
@@ -193,12 +209,16 @@ impl Execute<ShowQuorum> for Host<'_> {
 
 impl Execute<SetQuorum> for Host<'_> {
     fn execute(&mut self, SetQuorum { needs, approvers }: SetQuorum) -> CommandResult {
+        let before = self.token.registry().ok();
         let outcome = self
             .token
             .set_quorum(self.access(), needs.map(|needs| (needs, &approvers[..])))
             .map_err(|error| self.map_registry_error(error, "The quorum was not set"))?;
         needs.into_iter().for_each(|needs| self.warn_if_all_are_needed(needs, approvers.len()));
         let registry = self.token.registry()?;
+        if let Some(before) = before {
+            self.note_change("the quorum", summarize_quorum(&before), summarize_quorum(&registry));
+        }
         Ok(match outcome {
             QuorumOutcome::Done => describe_quorum(&registry).with("done", json!(true)),
             QuorumOutcome::Requested(request) => {

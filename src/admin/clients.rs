@@ -79,6 +79,7 @@ fn count_named(token: &strongroom_token::Token, name: &str) -> usize {
 impl Execute<RenewClient> for Host<'_> {
     fn execute(&mut self, request: RenewClient) -> CommandResult {
         let (token, name, period) = (self.token, &request.name, read_period(request.seconds)?);
+        let before = token.intact_clients()?.into_iter().find(|client| client.name == *name);
         let client = token.renew_client(self.access(), name, period, request.renews).map_err(|error| {
             error.explain(|code| match code {
                 Code::ArgumentsBad => failure!("There is no enrolled client {name}.")
@@ -94,6 +95,11 @@ impl Execute<RenewClient> for Host<'_> {
                 _ => code.into(),
             })
         })?;
+        if let Some(before) = before {
+            let describe = |client: &Client| client.period.map_or("unlimited".into(), format_seconds);
+            self.note_change("the period", describe(&before), describe(&client));
+            self.note_change("automatic renewal", before.renews.to_string(), client.renews.to_string());
+        }
         let until = format_timestamp(client.valid_until.unwrap_or_default());
         let lifetime =
             describe_lifetime(name, Duration::from_secs(client.period.unwrap_or_default()), client.renews);

@@ -5,7 +5,7 @@ use crate::{Failure, gate, wording};
 use std::sync::Arc;
 use strongroom_base::codec::{DecodeResult, Field};
 use strongroom_base::error::{Error, Reason};
-use strongroom_base::notices::queue_token_notice;
+use strongroom_base::notices::{describe_change, queue_token_notice};
 use strongroom_model::config::Config;
 use strongroom_model::token::Role;
 use strongroom_protocol::admin::confirmation::Confirmation;
@@ -112,6 +112,11 @@ impl<'a> Host<'a> {
     /// Adds a line for standard error to the report.
     pub(crate) fn notice(&self, text: String) {
         notices::add(Notice { text, is_logged: false, code: None });
+    }
+
+    /// Says that the request has replaced a setting, if it has.
+    pub(crate) fn note_change(&self, setting: &str, before: String, after: String) {
+        describe_change(setting, before, after).into_iter().for_each(|text| self.notice(text));
     }
 
     /// Sends a chunk of at most [`MAX_CHUNK_LENGTH`] bytes. This blocks while the reader is slow, so no lock of the token may

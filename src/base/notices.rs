@@ -34,6 +34,18 @@ pub fn note_skipped(input: impl Display, part: impl Display) {
     queue_notice(printable(&format!("{input}: skipped {part}.")));
 }
 
+/// Says that a command has replaced a setting. Returns `None` if the setting is the same as before.
+pub fn describe_change(setting: &str, before: impl Display, after: impl Display) -> Option<String> {
+    let [before, after] = [before.to_string(), after.to_string()]
+        .map(|value| if value.is_empty() { "none".into() } else { value });
+    (before != after).then(|| printable(&format!("Changed {setting} from {before} to {after}.")))
+}
+
+/// Queues what [`describe_change`] says.
+pub fn note_change(setting: &str, before: impl Display, after: impl Display) {
+    describe_change(setting, before, after).into_iter().for_each(queue_notice);
+}
+
 pub fn take_notices() -> Vec<QueuedNotice> {
     std::mem::take(&mut *locked(&NOTICES))
 }

@@ -8,6 +8,7 @@ mod exposure;
 mod issuers;
 mod names;
 mod replaced_files;
+mod replaced_settings;
 mod returning_rights;
 mod standard_streams;
 

@@ -12,10 +12,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use strongroom_base::directory::HeldPath;
 use strongroom_base::error::{Code, Error};
+use strongroom_base::notices::{note_change, queue_notice};
 use strongroom_daemon::systemd::{
     HARDENING_LINES, format_exec_start, format_seal_credential_lines, format_token_directories,
     format_user_line,
 };
+use strongroom_token::Token;
 use strongroom_token::backup::{BackupSchedule, DEFAULT_KEEP_DAYS, KEEP_DAYS_RANGE};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -87,9 +89,10 @@ impl Run for ScheduleArgs {
             Some(ScheduleCommand::Off) => {
                 let officer = context.log_in_officer(false)?;
                 let token = context.require_ready_token()?;
-                let had_none = matches!(token.backup_schedule(), Ok(None));
+                let present = token.backup_schedule();
                 token.set_backup_schedule(officer.access(), None)?;
-                if had_none {
+                present.iter().flatten().for_each(|before| note_changes(before, None));
+                if matches!(present, Ok(None)) {
                     return Ok(Output::message("No backups were scheduled.", json!({ "scheduled": false })));
                 }
                 Ok(Output::message(
@@ -121,7 +124,8 @@ impl ScheduleArgs {
         let present = token.backup_schedule().inspect_err(Error::log).ok().flatten();
         let every_hours =
             self.every.or(present.as_ref().map(|old| old.every_hours)).unwrap_or(DEFAULT_INTERVAL_HOURS);
-        let keep_days = self.keep_days.or(present.map(|old| old.keep_days)).unwrap_or(DEFAULT_KEEP_DAYS);
+        let keep_days =
+            self.keep_days.or(present.as_ref().map(|old| old.keep_days)).unwrap_or(DEFAULT_KEEP_DAYS);
         let folder = backup_directory(token, self.folder.as_deref());
         // Store an absolute path, because the scheduled job runs in a different working directory.
         let absolute = std::path::absolute(&folder);
@@ -131,6 +135,8 @@ impl ScheduleArgs {
         let command = UnitCommand::without_login(context, &["backup", "create", "--scheduled"])?;
         let account = format_user_line(token.path())? + &format_seal_credential_lines(&[context.slot()?]);
         token.set_backup_schedule(officer.access(), Some(&schedule))?;
+        present.iter().for_each(|before| note_changes(before, Some(&schedule)));
+        warn_of_expiring_backups(token, &schedule);
         let start = format_exec_start(command.words());
         let name =
             self.systemd.as_deref().map_or(UNIT_NAME.to_owned(), |folder| choose_unit_name(folder, &start));
@@ -150,6 +156,39 @@ impl ScheduleArgs {
             let _ = write!(message, "\n# or in a crontab\n{line}\n");
         }
         Ok(Output::message(message, schedule))
+    }
+}
+
+fn note_changes(before: &BackupSchedule, after: Option<&BackupSchedule>) {
+    let describe = |schedule: &BackupSchedule| {
+        [
+            format!("{}h", schedule.every_hours),
+            format!("{} days", schedule.keep_days),
+            schedule.folder.display().to_string(),
+            schedule.recipients.join(", "),
+        ]
+    };
+    let values = describe(before).into_iter().zip(after.map(describe).unwrap_or_default());
+    for (setting, (before, after)) in
+        ["the interval", "the retention", "the directory", "the recipients"].into_iter().zip(values)
+    {
+        note_change(setting, before, after);
+    }
+}
+
+fn warn_of_expiring_backups(token: &Token, schedule: &BackupSchedule) {
+    let interval = Some(HOUR * schedule.every_hours);
+    let expired =
+        token.list_expired_backups(&schedule.folder, schedule.keep_days, interval, SystemTime::now());
+    // The scheduled backup reports a directory that it cannot read.
+    let count = expired.unwrap_or_default().len();
+    if count > 0 {
+        queue_notice(format!(
+            "Warning: the next scheduled backup will remove at least {count} of the backups in {}, because they are \
+             older than --keep-days {}.",
+            schedule.folder.display(),
+            schedule.keep_days
+        ));
     }
 }
 

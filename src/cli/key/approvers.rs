@@ -7,6 +7,7 @@ use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID};
 use serde_json::json;
 use strongroom_base::error::{Code, Error};
 use strongroom_base::hint::hint;
+use strongroom_base::notices::note_change;
 use strongroom_client::admin::Session;
 use strongroom_model::approval::acts;
 use strongroom_model::object::attribute::CKA_STRONGROOM_VERSION;
@@ -68,10 +69,10 @@ impl Run for SetApprovers {
     fn run(&self, context: &mut Context) -> CommandResult {
         let session = context.user_session()?;
         let key = find_private_or_secret(&session, &self.key)?;
-        if read_approvers(&session, key)?.is_none() {
+        let Some(before) = NamedApprovers::of_key(&session, key)? else {
             return Err(failure!("{} has no approvers; nothing was changed.", self.key)
                 .hint("a key gets approvers only when it is created: `strongroom key create --approvers`."));
-        }
+        };
         let chosen = NamedApprovers::choose(&session, self.needs, &self.approvers)?;
         let change = |session: &Session| session.set_key_approvers(key, self.needs, chosen.approvers.keys());
         // One key file alone can only be the caller's second factor.
@@ -83,6 +84,7 @@ impl Run for SetApprovers {
                 .hint("run `strongroom key set-approvers` with --approver-key FILE for each approver that the key needs."));
         }
         change(&session).map_err(|error| self.explain_error(error))?;
+        note_change("the approvers", before.summarize(), chosen.summarize());
         let output = Output::message(format!("{} has new approvers.", self.key), json!({ "key": self.key }));
         let output = chosen
             .add_to_output(output)

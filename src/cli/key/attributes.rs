@@ -13,7 +13,7 @@ use cryptoki_sys::*;
 use serde_json::json;
 use strongroom_base::error::Code;
 use strongroom_base::format;
-use strongroom_base::notices::queue_notice;
+use strongroom_base::notices::{note_change, queue_notice};
 use strongroom_client::admin::Session;
 use strongroom_crypto::{Curve, der};
 use strongroom_model::Id;
@@ -224,6 +224,15 @@ pub(crate) fn format_value(value: &Value) -> String {
     }
 }
 
+/// Like [`format_value`], but bytes are shown as they are typed: as text if they are that, and otherwise after `0x`.
+fn format_for_people(kind: AttributeType, value: &Value) -> String {
+    let Value::Bytes(bytes) = value else { return format_value(value) };
+    match std::str::from_utf8(bytes) {
+        Ok(text) if text.is_empty() || kind != CKA_ID && !text.contains(char::is_control) => text.to_owned(),
+        _ => format!("0x{}", format::hex(bytes)),
+    }
+}
+
 impl Run for SetAttribute {
     fn run(&self, context: &mut Context) -> CommandResult {
         let wanted = parse(&self.name, &self.value).map_err(|text| usage!("{text}."))?;
@@ -269,6 +278,7 @@ impl Run for SetAttribute {
         if USAGES.contains(&wanted.0) {
             self.only.apply_to(&session)?;
         }
+        let before = AttributeReader { session: &session, key }.value(wanted.0);
         let changed = match &selection {
             Some(selection) => selection.change(&session, KeyChange::Modify(vec![wanted.clone()])),
             None => session.modify(key, vec![wanted.clone()]),
@@ -290,6 +300,9 @@ Code::KeyChanged => build_rotated_key_error(&self.key),
             _ => code.into(),
         }))?;
         let (name, value) = (&self.name, &self.value);
+        before.iter().for_each(|before| {
+            note_change(name, format_for_people(wanted.0, before), format_for_people(wanted.0, &wanted.1))
+        });
         name_unchanged_parts(&session, key, &wanted, for_all);
         let extends_trust = matches!(wanted, (CKA_TRUSTED | CKA_WRAP | CKA_UNWRAP, Value::Bool(true)));
         if extends_trust

@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde_json::json;
 use strongroom_base::error::{Code, Error, printable};
 use strongroom_base::hint::{Hint, hint};
+use strongroom_base::notices::note_change;
 use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_model::Id;
@@ -260,6 +261,14 @@ fn set_validity(
     let found = find_private_or_secret(session, key)?;
     let selected = only.select(session, key, found)?;
     let public_keys = if with_public { public_keys_of(session, &selected.keys)? } else { Vec::new() };
+    let date = |kind| -> Result<String, Failure> {
+        Ok(if let Value::Date(Some(date)) = read_attribute(session, found, kind)? {
+            format_date(&date)
+        } else {
+            String::new()
+        })
+    };
+    let before = [date(CKA_START_DATE)?, date(CKA_END_DATE)?];
     let changes: Vec<_> = dates.iter().map(|(kind, date)| (*kind, Value::Date(date.0))).collect();
     selected.change(session, KeyChange::Modify(changes.clone())).map_err(|error| {
         error.explain(|code| {
@@ -293,14 +302,9 @@ fn set_validity(
         OtherHalves::find(session, &selected.keys, &selected.class, |_| true)
             .report(" --with-public includes public keys.");
     }
-    let date = |kind| -> Result<String, Failure> {
-        Ok(if let Value::Date(Some(date)) = read_attribute(session, found, kind)? {
-            format_date(&date)
-        } else {
-            String::new()
-        })
-    };
     let (from, until) = (date(CKA_START_DATE)?, date(CKA_END_DATE)?);
+    note_change("the start date", &before[0], &from);
+    note_change("the end date", &before[1], &until);
     let sentence = match (&*from, &*until) {
         ("", "") => format!("{key} has no start or end date."),
         (from, "") => format!("{key} may be used from {from} on."),

@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::hint::hint;
+use strongroom_base::notices::note_change;
 use strongroom_base::path::parent_directory;
 use strongroom_files::configuration::{self, Changes, encode_replacement};
 use strongroom_files::output::replace_content;
@@ -298,6 +299,22 @@ impl ConfigFile {
             }
             let Some(bytes) = &self.bytes else { return create_readable(&self.path, &self.new_text) };
             replace_content(&self.path, &encode_replacement(bytes, &self.new_text))
-        })
+        })?;
+        self.note_replaced_addresses();
+        Ok(())
+    }
+
+    fn note_replaced_addresses(&self) {
+        let read_addresses = |text: &str| {
+            let service = Config::parse(text, &self.path).map(|config| config.service).ok();
+            let listen = service.as_ref().and_then(|service| Some(service.listen?.to_string()));
+            [listen, service.and_then(|service| Some(service.advertise?.to_string()))]
+        };
+        let values = read_addresses(&self.stored_text).into_iter().zip(read_addresses(&self.new_text));
+        for (option, (before, after)) in ["listen", "advertise"].into_iter().zip(values) {
+            if let Some(before) = before {
+                note_change(option, before, after.unwrap_or_default());
+            }
+        }
     }
 }

@@ -116,6 +116,13 @@ impl NamedApprovers {
         self.registered.iter().find(|approver| approver.key == *key).map(|approver| approver.name.as_str())
     }
 
+    /// Returns a text such as `2 of ann, ben, cy`. A former approver appears by their fingerprint.
+    pub fn summarize(&self) -> String {
+        let describe = |key| self.name_of(key).map_or_else(|| key.fingerprint().to_string(), String::from);
+        let names: Vec<_> = self.approvers.keys().iter().map(describe).collect();
+        format!("{} of {}", self.approvers.needs(), names.join(", "))
+    }
+
     /// Returns each approver as `NAME (FINGERPRINT)`.
     pub fn describe_each(&self) -> Vec<String> {
         let describe =

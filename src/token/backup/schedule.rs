@@ -239,6 +239,21 @@ impl Token {
         )
     }
 
+    /// Returns the backups in `directory` that a retention of `keep_days` no longer keeps. `interval` is the schedule's.
+    pub fn list_expired_backups(
+        &self,
+        directory: &Path,
+        keep_days: u32,
+        interval: Option<Duration>,
+        now: SystemTime,
+    ) -> Result<Vec<PathBuf>> {
+        check_keep_days(keep_days)?;
+        let keep = Duration::from_secs(u64::from(keep_days) * 24 * 60 * 60);
+        let mut own_backups = self.list_backups(directory, &mut |_, _| {})?;
+        own_backups.retain(|listed| listed.origin == Some(BackupOrigin::Own) && !listed.is_future_dated(now));
+        Ok(select_expired_backups(&own_backups, keep, interval, now))
+    }
+
     fn remove_expired_backups(
         &self,
         access: Access<'_>,
@@ -248,11 +263,7 @@ impl Token {
         now: SystemTime,
         act: Option<Act>,
     ) -> Result<Vec<PathBuf>> {
-        check_keep_days(keep_days)?;
-        let keep = Duration::from_secs(u64::from(keep_days) * 24 * 60 * 60);
-        let mut own_backups = self.list_backups(directory, &mut |_, _| {})?;
-        own_backups.retain(|listed| listed.origin == Some(BackupOrigin::Own) && !listed.is_future_dated(now));
-        let expired = select_expired_backups(&own_backups, keep, interval, now);
+        let expired = self.list_expired_backups(directory, keep_days, interval, now)?;
         if expired.is_empty() {
             return Ok(expired);
         }

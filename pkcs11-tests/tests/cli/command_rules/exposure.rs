@@ -166,7 +166,7 @@ fn trust_warns_unless_the_officer_sees_that_the_key_is_fit() {
         assert_eq!(sandbox.json(&format!("key info {key}"))["fit_to_be_trusted"], false);
         assert_eq!(
             warnings_of(&sandbox, &format!("key set-attribute {id} --name trusted --value false")),
-            ""
+            "strongroom: Changed trusted from true to false.\n"
         );
         assert!(!doctor_on_keys(&sandbox).contains(&id));
     }
