@@ -155,7 +155,7 @@ impl OperationOptions {
     ) -> Result<CryptoTask, Failure> {
         let mechanism = usage.mechanism;
         let mut source = usage.prehash_input(source)?;
-        signature::check_digest_length(mechanism, source.length())?;
+        signature::check_digest_input(mechanism, purpose, &mut source)?;
         let session = context.session()?;
         let token_ivs = purpose == Purpose::Encrypt && session.rules()?.token_ivs;
         let started = self.parameters.prepare_for_mechanism(mechanism, purpose, &mut source, token_ivs)?;

@@ -10,6 +10,7 @@ mod names;
 mod replaced_files;
 mod replaced_settings;
 mod returning_rights;
+mod slips;
 mod standard_streams;
 
 use crate::options::cases::{Case, load_cases};

@@ -1,9 +1,15 @@
 //! The two encodings of an ECDSA signature: raw `r || s` (PKCS#11), and DER (almost everything else).
 
+use super::input::InputSource;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use cryptoki_sys::{CKK_EC, CKM_ECDSA};
+use strongroom_base::notices::queue_notice;
 use strongroom_crypto::der::{DerReader, SEQUENCE, element, integer};
 use strongroom_crypto::{Curve, Hash};
+use strongroom_model::Purpose;
 use strongroom_model::mechanism::Mechanism;
+use strongroom_model::mechanism::prehashed::{SignedInput, signed_input};
 use strongroom_protocol::admin::report::{Failure, usage};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -17,17 +23,51 @@ pub fn is_ecdsa(mechanism: &Mechanism) -> bool {
     mechanism.sign.is_some() && mechanism.keys == [CKK_EC]
 }
 
-/// Rejects input for `CKM_ECDSA` unless its length is that of a known digest. The mechanism silently truncates longer
-/// input, so most of a file would not be signed.
-pub fn check_digest_length(mechanism: &Mechanism, length: Option<u64>) -> Result<(), Failure> {
-    match mechanism.id == CKM_ECDSA && !Hash::ALL.iter().any(|hash| Some(hash.length() as u64) == length) {
-        true => Err(usage!(
-            "CKM_ECDSA takes a hash, and {} bytes is not a valid hash length.",
-            length.unwrap_or(u64::MAX)
-        )
-        .hint("ecdsa-sha256 and similar mechanisms hash the data first; `strongroom crypto hash` computes a hash.")),
-        false => Ok(()),
+const DIGEST_ADVICE: &str = "give the file itself, and omit --mechanism. For a large file, run \
+    `sha256sum FILE | strongroom crypto sign KEY --digests -`.";
+
+/// The longest digest in hex, with a line ending.
+const MAX_DIGEST_TEXT_LENGTH: usize = 130;
+
+/// Checks the input of a mechanism that does not hash it. `CKM_ECDSA` silently truncates its input, so it takes nothing
+/// but a digest, and signs no digest that is written as text. The other mechanisms only warn of that.
+pub fn check_digest_input(
+    mechanism: &Mechanism,
+    purpose: Purpose,
+    source: &mut InputSource,
+) -> Result<(), Failure> {
+    if signed_input(mechanism) != Some(SignedInput::Digest)
+        || !matches!(purpose, Purpose::Sign | Purpose::Verify)
+    {
+        return Ok(());
     }
+    let truncates = mechanism.id == CKM_ECDSA;
+    let length = source.length().unwrap_or(u64::MAX);
+    if truncates && !is_digest_length(length) {
+        return Err(usage!("CKM_ECDSA takes a hash, and {length} bytes is not a valid hash length.")
+            .hint(DIGEST_ADVICE));
+    }
+    if !source.read_all(MAX_DIGEST_TEXT_LENGTH)?.is_some_and(|input| is_digest_as_text(&input)) {
+        return Ok(());
+    }
+    let problem =
+        format!("{} takes a digest's bytes, but the input is a digest in hex or base64", mechanism.name);
+    if truncates && purpose == Purpose::Sign {
+        return Err(usage!("{problem}; nothing was signed.").hint(DIGEST_ADVICE));
+    }
+    queue_notice(format!("Warning: {problem}. Its characters were used. The option --digests decodes them."));
+    Ok(())
+}
+
+fn is_digest_length(length: u64) -> bool {
+    Hash::ALL.iter().any(|hash| hash.length() as u64 == length)
+}
+
+fn is_digest_as_text(input: &[u8]) -> bool {
+    let text = input.trim_ascii();
+    let is_hex = text.iter().all(u8::is_ascii_hexdigit) && text.len().is_multiple_of(2);
+    let length = if is_hex { text.len() / 2 } else { STANDARD.decode(text).map_or(0, |bytes| bytes.len()) };
+    is_digest_length(length as u64)
 }
 
 impl SignatureFormat {

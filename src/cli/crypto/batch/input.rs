@@ -251,7 +251,7 @@ impl InputReader {
             return Ok(Job { data: JobData::Bytes(data), signature, is_listed_digest: true });
         }
         let mut source = batch.method.usage.prehash_input(subject.open_file()?)?;
-        signature::check_digest_length(mechanism, source.length())?;
+        signature::check_digest_input(mechanism, batch.purpose, &mut source)?;
         // Another host may have to read the input again.
         source.spool_to_temporary_file()?;
         let data = source.read_all(MAX_PIPELINED_LENGTH)?.map_or(JobData::Stream(source), JobData::Bytes);
