@@ -4,6 +4,7 @@
 pub(crate) mod destination;
 mod self_signed;
 mod show;
+mod shown_names;
 pub(crate) mod sign;
 
 use crate::context::{Context, Run};

@@ -106,7 +106,7 @@ impl CommandLine {
         self.arguments.contains_key(name)
     }
 
-    fn has_value(&self, name: &str, matches: impl Fn(&str) -> bool) -> bool {
+    pub(crate) fn has_value(&self, name: &str, matches: impl Fn(&str) -> bool) -> bool {
         self.arguments.get(name).into_iter().flatten().any(|value| matches(&value.to_string_lossy()))
     }
 

@@ -2,6 +2,7 @@
 //! subject key.
 
 use super::Context;
+use super::shown_names::show_names;
 use crate::certificate::destination::DocumentOutput;
 use crate::output::{CommandResult, Failure};
 use der::asn1::SetOfVec;
@@ -16,7 +17,6 @@ use strongroom_model::x509::names::{
 };
 use strongroom_operations::certificate::file::DocumentKind;
 use strongroom_operations::certificate::lookup::{self, StoredCertificate};
-use strongroom_operations::certificate::request::list_alternative_names;
 use strongroom_operations::certificate::signer::{
     CertificateSigner, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
     mark_critical_if_subject_empty,
@@ -108,16 +108,14 @@ impl SubjectOptions {
 
     /// Tells the user which names are copied from the certificate that is being renewed.
     fn report_inherited(&self, renewed: &StoredCertificate, alternative_extension: Option<&Extension>) {
-        let subject =
-            self.subject.is_none().then(|| format!("the subject {}", format_name(renewed.subject())));
-        let alternative_extension = alternative_extension
-            .map(|names| format!("the names {}", list_alternative_names(names).join(", ")));
-        let inherited: Vec<_> = [subject, alternative_extension].into_iter().flatten().collect();
+        let subject = self.subject.is_none().then_some("the subject");
+        let inherited: Vec<_> =
+            [subject, alternative_extension.map(|_| "the alternative names")].into_iter().flatten().collect();
         if !inherited.is_empty() {
             queue_notice(format!(
                 "Taken from the certificate {}: {}.",
                 renewed.label,
-                inherited.join(", and ")
+                inherited.join(" and ")
             ));
         }
     }
@@ -143,6 +141,7 @@ pub(crate) fn request(context: &mut Context, options: &SubjectOptions) -> Comman
     let current = lookup::find_certificate_to_renew(&signer.session, signer.key)?;
     let SubjectNames { subject, alternative_extension } =
         options.choose_names(&signer, current.as_ref(), DocumentKind::Request)?;
+    show_names(&context.line, &subject, alternative_extension.as_ref());
     let attributes = alternative_extension.map(|names| Attribute::try_from(ExtensionReq(vec![names])));
     let attributes: Vec<_> = attributes.transpose().map_err(map_encoding_error)?.into_iter().collect();
     let request_info = CertReqInfo {
@@ -166,6 +165,7 @@ pub(crate) fn self_sign(
     let current = lookup::find_certificate_to_renew(&signer.session, signer.key)?;
     let SubjectNames { subject, alternative_extension } =
         options.choose_names(&signer, current.as_ref(), DocumentKind::Certificate)?;
+    show_names(&context.line, &subject, alternative_extension.as_ref());
     if let Some(current) = current.as_ref().filter(|current| !ca && may_be_ca(&current.der)) {
         queue_notice(format!(
             "Warning: {} is a CA certificate, but the new one is not. To renew a CA, add --ca.",

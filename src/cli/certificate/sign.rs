@@ -1,14 +1,15 @@
 //! `certificate sign`: issues a certificate (RFC 5280) for a request (PKCS#10) with a CA key in the token.
 
 use super::show;
+use super::shown_names::show_names;
 use crate::certificate::destination::DocumentOutput;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, failure, format_timestamp};
-use der::oid::ObjectIdentifier;
 use der::oid::db::rfc5280::{
     ID_KP_CLIENT_AUTH, ID_KP_CODE_SIGNING, ID_KP_EMAIL_PROTECTION, ID_KP_OCSP_SIGNING, ID_KP_SERVER_AUTH,
 };
 use der::oid::db::rfc5912::RSA_ENCRYPTION;
+use der::oid::{AssociatedOid, ObjectIdentifier};
 use der::{Decode, Encode};
 use serde_json::json;
 use std::path::PathBuf;
@@ -34,7 +35,8 @@ use strongroom_operations::certificate::validity::preference;
 use strongroom_operations::key::names::argument;
 use x509_cert::ext::Extensions;
 use x509_cert::ext::pkix::{
-    AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages, SubjectKeyIdentifier,
+    AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages, SubjectAltName,
+    SubjectKeyIdentifier,
 };
 use x509_cert::name::Name;
 use x509_cert::time::{Time, Validity};
@@ -342,6 +344,8 @@ pub(crate) fn sign(context: &mut Context, args: &Sign) -> CommandResult {
         true => prepare_from_unsigned(context, args)?,
         false => prepare_from_request(context, args)?,
     };
+    let alternative_extension = certificate.preview.copy_extension(SubjectAltName::OID);
+    show_names(&context.line, &certificate.fields.subject, alternative_extension.as_ref());
     for limit in find_broken_limits(&certificate, &chain) {
         queue_notice(format!(
             "Warning: verifiers may reject this certificate: the CA {}.",

@@ -16,6 +16,8 @@ use x509_cert::name::{Name, RdnSequence, RelativeDistinguishedName};
 
 const COMMON_NAME_OID: &str = "2.5.4.3";
 const COUNTRY_OID: &str = "2.5.4.6";
+const DOMAIN_COMPONENT_OID: &str = "0.9.2342.19200300.100.1.25";
+const ORGANIZATION_OID: &str = "2.5.4.10";
 const ORGANIZATIONAL_UNIT_OID: &str = "2.5.4.11";
 
 /// Attribute types that are printed by name: those of RFC 4514 §3, and others that CAs commonly use. If an OID has
@@ -28,7 +30,7 @@ const ATTRIBUTE_TYPES: &[(&str, &str)] = &[
     ("L", "2.5.4.7"),
     ("ST", "2.5.4.8"),
     ("STREET", "2.5.4.9"),
-    ("O", "2.5.4.10"),
+    ("O", ORGANIZATION_OID),
     ("OU", ORGANIZATIONAL_UNIT_OID),
     ("title", "2.5.4.12"),
     ("description", "2.5.4.13"),
@@ -42,7 +44,7 @@ const ATTRIBUTE_TYPES: &[(&str, &str)] = &[
     ("pseudonym", "2.5.4.65"),
     ("organizationIdentifier", "2.5.4.97"),
     ("UID", "0.9.2342.19200300.100.1.1"),
-    ("DC", "0.9.2342.19200300.100.1.25"),
+    ("DC", DOMAIN_COMPONENT_OID),
     ("emailAddress", "1.2.840.113549.1.9.1"),
     ("E", "1.2.840.113549.1.9.1"),
     ("jurisdictionL", "1.3.6.1.4.1.311.60.2.1.1"),
@@ -279,6 +281,8 @@ pub const MAX_COMMON_NAME_LENGTH: usize = 64;
 fn parse_attribute(part: &str) -> Result<AttributeTypeAndValue, String> {
     let unreadable = || format!("{part:?} cannot be read; write it like CN=www.example.org or O=Example");
     let (kind, value) = part.split_once('=').ok_or_else(unreadable)?;
+    // OpenSSL 3.0 prints `CN = name`. A value that begins with a space has that escaped.
+    let (kind, value) = (kind.trim_end_matches(' '), value.trim_start_matches(' '));
     let oid = ATTRIBUTE_TYPES.iter().find(|(name, _)| name.eq_ignore_ascii_case(kind)).map(|(_, oid)| *oid);
     let parsed = AttributeTypeAndValue::from_str(&format!("{}={value}", oid.unwrap_or(kind)));
     let parsed = parsed.map_err(|_| unreadable())?;
@@ -295,6 +299,35 @@ fn parse_attribute(part: &str) -> Result<AttributeTypeAndValue, String> {
     }
 }
 
+/// Returns each attribute whose value contains another `TYPE=`, as happens when the separators of two notations are mixed.
+pub fn find_merged_attributes(name: &Name) -> Vec<String> {
+    let ends_with_type = |text: &str| {
+        let word = text.trim_end().rsplit(|c: char| !c.is_ascii_alphanumeric()).next().unwrap_or_default();
+        ATTRIBUTE_TYPES.iter().any(|(name, _)| name.eq_ignore_ascii_case(word))
+    };
+    let describe = |attribute: &AttributeTypeAndValue| {
+        let der = attribute.value.to_der().ok()?;
+        let value = decode_string(&der)?;
+        let is_merged = value.match_indices('=').any(|(at, _)| ends_with_type(&value[..at]));
+        is_merged.then(|| format_attribute(&attribute.oid.to_string(), &der))
+    };
+    name.iter().filter_map(describe).collect()
+}
+
+/// Returns whether a country, organisation or domain is encoded after the common name. That results from reading a name
+/// in OpenSSL's order as RFC 4514, whose order is the opposite.
+pub fn is_reversed(name: &Name) -> bool {
+    let types = name.iter_rdn().filter_map(|rdn| Some(rdn.iter().next()?.oid.to_string()));
+    let mut later = types.skip_while(|oid| oid != COMMON_NAME_OID);
+    later.any(|oid| [COUNTRY_OID, ORGANIZATION_OID, DOMAIN_COMPONENT_OID].contains(&oid.as_str()))
+}
+
+/// Returns whether a host's last label is a number (RFC 1123 §2.1), although the host is no IP address.
+pub fn is_mistyped_address(host: &str) -> bool {
+    let last = host.rsplit('.').next().unwrap_or_default();
+    !last.is_empty() && last.bytes().all(|byte| byte.is_ascii_digit()) && IpAddr::from_str(host).is_err()
+}
+
 /// Validates a DNS name or IP address. A wildcard must be the entire leftmost label (RFC 9525 §6.3).
 pub fn validate_host(text: &str) -> Result<String, String> {
     let is_part = |part: &str| {
@@ -303,7 +336,9 @@ pub fn validate_host(text: &str) -> Result<String, String> {
     // A name in a certificate has no final dot.
     let text = text.trim().strip_suffix('.').unwrap_or(text.trim());
     let plain = text.strip_prefix("*.").unwrap_or(text);
-    if text.is_ascii() && (plain.split('.').all(is_part) || IpAddr::from_str(text).is_ok()) {
+    if is_mistyped_address(text) {
+        Err("this is no IP address, and a DNS name cannot end with a number".into())
+    } else if text.is_ascii() && (plain.split('.').all(is_part) || IpAddr::from_str(text).is_ok()) {
         Ok(text.to_owned())
     } else if text.is_ascii() {
         Err("expected a host such as www.example.org, *.example.org or 192.0.2.7".into())

@@ -31,3 +31,30 @@ fn the_text_of_a_digest_is_not_signed_in_silence() {
         strongroom crypto verify site data sig",
     );
 }
+
+#[test]
+fn names_in_certificates_are_shown_and_checked() {
+    for command in [
+        "request site",
+        "self-sign site",
+        "self-sign site --unsigned",
+        "sign ca site.csr",
+        "sign ca site.csr --unsigned",
+    ] {
+        let with = |options: &str| format!("strongroom certificate {command} --out new {options}");
+        check(&with("--subject 'CN = a, O = Example, C = DE'"), true, "Subject: CN=a,O=Example,C=DE\n");
+        check(&with("--host a.example 192.0.2.7"), true, "Alternative names: a.example, 192.0.2.7\n");
+        check(&with("--subject 'CN=Example CA/O=Example/C=DE'"), true, "is one value");
+        check(&with("--subject /CN=a,O=Example"), true, "is one value");
+        check(&with("--subject 'C = DE, O = Example, CN = a'"), true, "opposite order");
+        check(&with("--subject 'DC=org, CN=a, emailAddress=a@b.de'"), true, "opposite order");
+        check(&with("--host 10.0.0.256"), false, "no IP address");
+    }
+    let request = "openssl req -new -key plain.key -subj /CN=a,OU=b -addext subjectAltName=DNS:10.0.1";
+    for slip in ["is one value", "10.0.1 is no IP address"] {
+        check(&format!("{request} | strongroom certificate sign ca -"), true, slip);
+    }
+    let correct = "--subject '/CN=x=1/O=A\\/B Inc./C=DE' --host 1e100.net 2001:db8::1";
+    let run = fixture().copy().run(&format!("strongroom certificate request site {correct}"));
+    assert!(run.succeeded && !run.stderr.contains("Warning"), "{}", run.text());
+}
