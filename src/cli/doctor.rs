@@ -10,6 +10,8 @@ mod files;
 #[cfg(unix)]
 mod log;
 #[cfg(unix)]
+mod password_files;
+#[cfg(unix)]
 mod records;
 mod services;
 #[cfg(unix)]
@@ -112,6 +114,7 @@ impl Doctor {
         );
         if usable {
             files::check_slots(context, self.quick, &mut findings)?;
+            findings.extend(password_files::check_password_files(context.config()?));
             findings.extend(log::check_recent_errors(context)?);
             findings.extend(context.config()?.remote.iter().flat_map(services::check_service));
             findings.extend(services::check_isolation(context.config()?));

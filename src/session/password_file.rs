@@ -46,13 +46,14 @@ fn describe(error: std::io::Error) -> String {
 }
 
 /// Returns the PIN, or what is wrong with the file.
-fn read(source: &SlotPassword) -> std::result::Result<Secret, String> {
+pub fn read(source: &SlotPassword) -> std::result::Result<Secret, String> {
     let path = match source {
         SlotPassword::File(path) => path.clone(),
         SlotPassword::Credential { name, directory: Some(directory) } => directory.join(name),
         SlotPassword::Credential { name, directory: None } => {
             return Err(format!(
-                "CREDENTIALS_DIRECTORY is not set; give the service LoadCredential={name}:FILE"
+                "CREDENTIALS_DIRECTORY is not set; give the service LoadCredential={name}:FILE. Before systemd 252, \
+                 ExecStartPre= gets no credentials, so use password_file there"
             ));
         }
     };

@@ -58,3 +58,19 @@ fn names_in_certificates_are_shown_and_checked() {
     let run = fixture().copy().run(&format!("strongroom certificate request site {correct}"));
     assert!(run.succeeded && !run.stderr.contains("Warning"), "{}", run.text());
 }
+
+#[test]
+fn doctor_checks_password_files() {
+    let local = "sed -i '/^path/a password_file = \"pin\"' config.toml";
+    let remote = r#"printf '[[slot]]\nservice = "unix:/absent"\npassword_file = "pin"\n' >config.toml"#;
+    for configure in [local, remote] {
+        let doctor = |prepare: &str| format!("{configure}; {prepare}; strongroom doctor");
+        check(&doctor("true"), false, "password_file ~/pin: No such file");
+        check(&doctor("umask 022; echo user-1234 >pin"), false, "mode 644");
+        check(&doctor("umask 077; touch pin"), false, "it is empty");
+        check(&doctor("mkfifo pin"), false, "not a regular file");
+    }
+    let sound =
+        fixture().copy().output(&format!("{local}; umask 077; echo user-1234 >pin; strongroom doctor"));
+    assert_contains(&sound, "its PIN was not tried");
+}
