@@ -119,6 +119,8 @@ impl Doctor {
             findings.extend(context.config()?.remote.iter().flat_map(services::check_service));
             findings.extend(services::check_isolation(context.config()?));
         }
+        let drop_in = crate::softhsm2::point_to_drop_in_tokens(context);
+        findings.extend(drop_in.map(|tokens| Finding::none("drop-in", tokens)));
         findings.extend(clients::check_client_programs());
         Ok(findings)
     }

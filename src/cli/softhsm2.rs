@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use strongroom_admin::wording::SET_ASIDE_DIRECTORY;
 use strongroom_base::format::format_names;
 use strongroom_base::notices::queue_notice;
+use strongroom_base::text::printable;
 use strongroom_crypto::Secret;
 use strongroom_files::system::real_path;
 use strongroom_model::config::{AllowedSwitches, Config};
@@ -151,6 +152,23 @@ pub(crate) fn list_drop_in_files() -> Vec<PathBuf> {
         .flat_map(|token| directory::list_token_files(token))
         .chain(strongroom_softhsm2::configuration::find())
         .collect()
+}
+
+/// Names the drop-in's tokens, which no configuration of ours lists, and says how a command reaches them. Returns `None`
+/// if there are none, or if the user has chosen a token or a configuration.
+pub(crate) fn point_to_drop_in_tokens(context: &Context) -> Option<String> {
+    if context.options.softhsm2_token.is_some() || context.options.config.is_some() {
+        return None;
+    }
+    let config = DropInConfig::load().ok()?;
+    let labels = slots::list_labels(&config);
+    (!labels.is_empty()).then(|| {
+        printable(&format!(
+            "The drop-in for SoftHSM2 has these tokens in {}: {}. To work on one, add --softhsm2-token LABEL.",
+            config.token_directory.display(),
+            format_names(&labels)
+        ))
+    })
 }
 
 fn list_named_tokens(config: &DropInConfig, name: &str) -> Result<Vec<PathBuf>, Failure> {

@@ -195,6 +195,12 @@ pub fn find_tokens(
     }
 }
 
+/// Returns the label of each token that can be opened.
+pub fn list_labels(config: &DropInConfig) -> Vec<String> {
+    let found = directory::scan(&config.token_directory).unwrap_or_default();
+    found.ours.iter().filter_map(|path| read_label(place_slot(&config.slot, 0, path, None)).ok()).collect()
+}
+
 /// Returns the directories that may hold a token whose label cannot be read, each with the reason.
 pub fn list_unopened(config: &DropInConfig) -> Vec<(PathBuf, String)> {
     let found = directory::scan(&config.token_directory).unwrap_or_default();

@@ -123,7 +123,8 @@ impl Context {
         if token.file_exists() {
             return Ok(token);
         }
-        Err(failure!("There is no token yet at {}.", token.path().display()).hint(
+        let failure = failure!("There is no token yet at {}.", token.path().display());
+        Err(crate::softhsm2::point_to_drop_in_tokens(self).into_iter().fold(failure, Failure::because).hint(
             "`strongroom init` creates the token with an officer and a user; `strongroom cluster activate` \
              creates it with only an officer. If the token's directory was moved, move it back instead. If the \
              token is lost, run `strongroom backup restore FILE`.",

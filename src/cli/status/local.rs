@@ -73,10 +73,14 @@ pub(crate) fn show_local_status(context: &mut Context) -> CommandResult {
         backups,
     };
     if !initialized {
-        let sentence = hint!(
-            "There is no token yet at {path}.\nNext: `strongroom init` creates it, with an officer and a user.",
-            path = slot.path.display()
-        );
+        let path = slot.path.display();
+        let sentence = match crate::softhsm2::point_to_drop_in_tokens(context) {
+            Some(tokens) => hint!("There is no token at {path}.\n{tokens}", path, tokens),
+            None => hint!(
+                "There is no token yet at {path}.\nNext: `strongroom init` creates it, with an officer and a user.",
+                path
+            ),
+        };
         return Ok(Output::message(sentence, description));
     }
     Ok(Output::record(description))

@@ -74,3 +74,19 @@ fn doctor_checks_password_files() {
         fixture().copy().output(&format!("{local}; umask 077; echo user-1234 >pin; strongroom doctor"));
     assert_contains(&sound, "its PIN was not tried");
 }
+
+#[test]
+fn the_tokens_of_the_drop_in_are_named_where_no_token_is_found() {
+    let sandbox = fixture().copy();
+    sandbox.output(
+        "make_softhsm2_token
+        STRONGROOM_FROM_PIN=1234 STRONGROOM_FROM_SO_PIN=123456 strongroom slot convert-softhsm2 softhsm",
+    );
+    let environment = "unset STRONGROOM_CONFIG; export SOFTHSM2_CONF=softhsm2.conf STRONGROOM_PASSWORD=1234";
+    for command in ["status", "doctor", "key list", "user list"] {
+        let run = sandbox.run(&format!("{environment}; strongroom {command}"));
+        assert_contains(&run.text(), "softhsm/: other. To work on one, add --softhsm2-token LABEL.");
+        let advised = sandbox.output(&format!("{environment}; strongroom {command} --softhsm2-token other"));
+        assert!(!advised.contains("To work on one"), "{advised}");
+    }
+}
