@@ -6,6 +6,7 @@ pub mod copies;
 mod existing;
 mod naming;
 mod renewal;
+pub mod repeats;
 mod secret;
 mod unwrap;
 
@@ -321,7 +322,9 @@ impl<'a> ImportPlanner<'a> {
         ];
         let value = &terms[1];
         if let Some(existing) = self.find_existing_certificate(&certificate, &renewal, &terms, &id)? {
-            self.known_certificates.push(existing.clone());
+            if !self.known_certificates.contains(&existing) {
+                self.known_certificates.push(existing.clone());
+            }
             self.existing_public_labels.push(existing);
             self.link_to_key(&terms, &id)?;
             self.renewals.push(renewal);

@@ -32,6 +32,8 @@ use strongroom_client::admin::Session;
 use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
 use strongroom_model::object::Value;
 use strongroom_model::token::Handle;
+use strongroom_operations::import::import_items;
+use strongroom_operations::import::repeats::FileContents;
 use strongroom_operations::import::{ImportError, ImportResult};
 use strongroom_operations::key::find::{self, find_unique_key};
 use strongroom_operations::key::state::date_days_from_now;
@@ -262,15 +264,51 @@ pub(crate) fn files(
     placing: &ImportOptions,
     mut read: impl FnMut(&Path) -> Result<Vec<KeyFileItem>, Failure>,
 ) -> CommandResult {
+    let typed: Vec<_> = paths.iter().map(|path| path.display().to_string()).collect();
     let paths = expand_directories(paths, extensions)?;
+    if paths.len() > 1 && (placing.label.is_some() || placing.id.is_some()) {
+        return import_as_one_key(context, typed.join(" "), &paths, placing, read);
+    }
     let files: Vec<_> = paths.iter().map(|path| (path.display().to_string(), path)).collect();
+    let mut imported = FileContents::default();
     import_each(context, "file", &files, placing, false, |path, session| {
-        strongroom_operations::import::import_items(
-            session,
-            &placing.settings(),
-            &read(path)?,
-            &read::default_label_from_path(path),
-        )
+        let items = read(path)?;
+        let contents = FileContents::of(&items);
+        let mut settings = placing.settings();
+        settings.skip_existing |= contents.repeats(&imported);
+        imported.add(contents);
+        import_items(session, &settings, &items, &read::default_label_from_path(path))
+    })
+}
+
+/// Imports several files together, under one label or ID. They must hold one private key, beside any certificates.
+fn import_as_one_key(
+    context: &mut Context,
+    name: String,
+    paths: &[PathBuf],
+    placing: &ImportOptions,
+    mut read: impl FnMut(&Path) -> Result<Vec<KeyFileItem>, Failure>,
+) -> CommandResult {
+    let mut items = Vec::new();
+    let mut default_label = String::new();
+    for path in paths {
+        let found = read(path)?;
+        if FileContents::of(&found).is_one_key() {
+            default_label = read::default_label_from_path(path);
+        }
+        items.extend(found);
+    }
+    let contents = FileContents::of(&items);
+    if !contents.is_one_key() {
+        return Err(usage!(
+            "--label and --id take a single file, or files that together hold one private key."
+        ));
+    }
+    if contents.has_only_other_keys_certificates() {
+        queue_notice("Warning: none of the certificates in these files is for their private key.".into());
+    }
+    import_each(context, "file", &[(name, items)], placing, false, |items, session| {
+        import_items(session, &placing.settings(), items, &default_label)
     })
 }
 

@@ -90,3 +90,34 @@ fn the_tokens_of_the_drop_in_are_named_where_no_token_is_found() {
         assert!(!advised.contains("To work on one"), "{advised}");
     }
 }
+
+#[test]
+fn the_directory_of_certbot_imports_cleanly() {
+    let start = fixture().copy();
+    start.output(
+        "mkdir live; cp plain.key live/privkey.pem; echo about >live/README
+        openssl req -x509 -newkey ed25519 -nodes -keyout issuer.key -subj /CN=Issuer -out live/chain.pem
+        openssl req -new -key plain.key -subj /CN=example.org |
+            openssl x509 -req -CA live/chain.pem -CAkey issuer.key -out live/cert.pem
+        cat live/cert.pem live/chain.pem >live/fullchain.pem",
+    );
+    let labels = "strongroom certificate list | cut -d' ' -f1 | sort | xargs";
+    let plain = start.copy();
+    assert_contains(&plain.output("strongroom key import live"), "there already");
+    assert_eq!(plain.output(labels).to_lowercase().matches("example.org").count(), 1);
+    assert!(!plain.run("strongroom key import live").succeeded, "an earlier run is no repeat");
+
+    let named = start.copy();
+    named.output("strongroom key import live --label www; strongroom crypto sign www data");
+    assert_eq!(
+        named.output("strongroom certificate export www --chain"),
+        named.output("cat live/fullchain.pem")
+    );
+    assert_eq!(named.output(labels).matches("www").count(), 1);
+
+    check("strongroom key import plain.key ca.pem --label www", true, "none of the certificates");
+
+    let two_keys = start.run("cp issuer.key live; strongroom key import live --label www");
+    assert!(!two_keys.succeeded && two_keys.stderr.contains("one private key"), "{}", two_keys.text());
+    assert!(!start.output("strongroom key list").contains("www"));
+}

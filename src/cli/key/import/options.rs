@@ -59,7 +59,7 @@ impl KeyPassword {
 /// Options for the imported keys.
 #[derive(Clone, clap::Args)]
 pub(crate) struct ImportOptions {
-    /// The key's label [default: the name that comes with the key, else the file's name].
+    /// The key's label. Several files must then hold one key [default: the name that comes with the key, else the file's name].
     #[arg(long)]
     pub(crate) label: Option<String>,
     /// CKA_ID in hex [default: the one that comes with the key, else SHA-1 of the public key].
