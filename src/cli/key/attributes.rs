@@ -28,7 +28,7 @@ use strongroom_model::object::restrictions::is_restriction;
 use strongroom_model::object::{AttributeShape, Value};
 use strongroom_model::token::{Handle, Role};
 use strongroom_operations::key::find::{
-    KEY_CLASSES, find_by_name, find_unique_key, warn_duplicate_label, warn_split_label,
+    KEY_CLASSES, find_by_name, find_unique_key, warn_duplicate_id, warn_duplicate_label, warn_split_label,
 };
 use strongroom_operations::key::names;
 use strongroom_operations::key::namesakes::read_source;
@@ -310,6 +310,9 @@ Code::KeyChanged => build_rotated_key_error(&self.key),
             && read_attribute(&session, key, CKA_TRUSTED).is_ok_and(|value| value == Value::Bool(true))
         {
             warn_of_trust(&session, Some(key), &self.key);
+        }
+        if let (CKA_ID, Value::Bytes(id)) = &wanted {
+            warn_duplicate_id(&session, id);
         }
         if wanted.0 == CKA_LABEL {
             warn_duplicate_label(&session, value);

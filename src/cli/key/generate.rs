@@ -17,6 +17,7 @@ use strongroom_model::mechanism;
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::parent::ParentAttributes;
 use strongroom_model::token::Handle;
+use strongroom_operations::key::find::warn_duplicate_id;
 use strongroom_operations::key::find::warn_duplicate_label;
 use strongroom_operations::key::template;
 use strongroom_operations::parameters::{Bytes, find_mechanism, hex};
@@ -287,6 +288,11 @@ fn read_unique_id(session: &Session, key: Handle) -> Result<String, Failure> {
     }
 }
 
+fn find_key_id(template: &Template) -> Vec<u8> {
+    let id = template.iter().find(|(kind, _)| *kind == CKA_ID);
+    id.and_then(|(_, id)| id.bytes()).unwrap_or_default().to_vec()
+}
+
 fn generate_symmetric(
     context: &mut Context,
     mechanism: &str,
@@ -298,10 +304,12 @@ fn generate_symmetric(
     base.extend(secret.id.clone().map(|Bytes(id)| (CKA_ID, Value::Bytes(id))));
     base.extend(secret.closing.choice().attributes(&session)?);
     let template = template(base, &secret.attributes, &secret.share_with);
+    let key_id = find_key_id(&template);
     let generated = session.generate_key(find_mechanism(mechanism)?, template);
     let id = read_unique_id(&session, generated.map_err(build_generation_error)?)?;
     let label = &secret.label;
     warn_duplicate_label(&session, label);
+    warn_duplicate_id(&session, &key_id);
     let output = Output::message(
         format!("Created {label} ({} bits).", length * 8),
         json!({ "label": label, "id": id }),
@@ -321,10 +329,12 @@ pub(crate) fn generate_pair(
         None => String::new(),
     };
     let labels = BTreeSet::from([label(&public), label(&private)]);
+    let key_id = find_key_id(&private);
     let session = context.user_session()?;
     let generated = session.generate_key_pair(find_mechanism(mechanism)?, public, private);
     let (public, private) = generated.map_err(build_generation_error)?;
     labels.iter().for_each(|label| warn_duplicate_label(&session, label));
+    warn_duplicate_id(&session, &key_id);
     Ok((read_unique_id(&session, public)?, read_unique_id(&session, private)?))
 }
 

@@ -169,7 +169,7 @@ struct ImportRow {
     label: String,
     objects: Vec<String>,
     has_new_key: bool,
-    key_id: String,
+    key_id: Vec<u8>,
     dates: Option<[String; 2]>,
     finished: Vec<Json>,
     notes: Vec<String>,
@@ -184,7 +184,7 @@ impl ImportRow {
             label: import_result.label,
             objects: import_result.created,
             has_new_key: import_result.has_new_key,
-            key_id: hex(&import_result.id),
+            key_id: import_result.id,
             dates: import_result.dates,
             finished: import_result.finished.iter().map(|rotation| json!(rotation)).collect(),
             notes: import_result.notes,
@@ -195,8 +195,7 @@ impl ImportRow {
     /// any row has a certificate.
     fn into_json(self, noun: &str, with_dates: bool) -> Json {
         let ImportRow { source, outcome, label, objects, key_id, dates, .. } = self;
-        let mut row =
-            json!({ noun: source, "outcome": outcome, "label": label, "objects": objects, "key_id": key_id });
+        let mut row = json!({ noun: source, "outcome": outcome, "label": label, "objects": objects, "key_id": hex(&key_id) });
         if with_dates {
             let [from, until] = dates.unwrap_or_default();
             (row["valid_from"], row["valid_until"]) = (from.into(), until.into());
@@ -337,7 +336,7 @@ fn import_each<T>(
         return match import(source, &session) {
             Ok(import_result) => {
                 let rows = vec![ImportRow::from_result(name, import_result, is_dry_run)];
-                warn_duplicate_labels(&session, &rows);
+                warn_duplicate_names(&session, &rows);
                 with_approvers(rows.iter().any(has_key), output(noun, rows))
             }
             Err(ImportError::Source(failure) | ImportError::NotExtractable(failure)) => {
@@ -369,7 +368,7 @@ fn import_each<T>(
     }
     progress.finish();
     if !stopped {
-        warn_duplicate_labels(&session, &rows);
+        warn_duplicate_names(&session, &rows);
     }
     let has_new_key = rows.iter().any(has_key);
     let summary = summarize_imports(noun, rows, &reasons, placing, is_dry_run).inspect_err(|_| {
@@ -388,15 +387,18 @@ fn output(noun: &str, rows: Vec<ImportRow>) -> Output {
     if finished.is_empty() { output } else { output.with("finished_rotations", finished.into()) }
 }
 
-/// Warns if an imported key now shares its label with another key. Call it only after the failed imports have been
+/// Warns if an imported key now shares its label or CKA_ID with another key. Call it only after the failed imports have been
 /// reported.
-fn warn_duplicate_labels(session: &Session, rows: &[ImportRow]) {
+fn warn_duplicate_names(session: &Session, rows: &[ImportRow]) {
     let labels: BTreeSet<_> =
         rows.iter().filter(|row| row.outcome == RowOutcome::Imported).map(|row| &row.label).collect();
     labels
         .into_iter()
         .filter(|label| !label.is_empty())
         .for_each(|label| find::warn_duplicate_label(session, label));
+    let new_keys = rows.iter().filter(|row| row.outcome == RowOutcome::Imported && row.has_new_key);
+    let ids: BTreeSet<_> = new_keys.map(|row| &row.key_id).collect();
+    ids.into_iter().for_each(|id| find::warn_duplicate_id(session, id));
 }
 
 fn summarize_imports(

@@ -296,6 +296,28 @@ pub fn warn_duplicate_label(session: &Session, label: &str) {
     }
 }
 
+/// Like [`warn_duplicate_label`], for a CKA_ID.
+pub fn warn_duplicate_id(session: &Session, id: &[u8]) {
+    if id.is_empty() {
+        return;
+    }
+    let terms = [(CKA_ID, Value::Bytes(id.to_vec()))];
+    let id = strongroom_base::format::hex(id);
+    match session
+        .find_each(for_each_class(&terms, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY]))
+        .map(|found| found.concat().len())
+    {
+        Ok(0 | 1) => {}
+        Ok(count) => queue_notice(format!(
+            "{count} keys now have the CKA_ID {id}; programs that search by it, as `pkcs11-tool --id` does, may use any \
+             of them."
+        )),
+        Err(error) => {
+            queue_notice(format!("Warning: another key may have the CKA_ID {id} too: {}.", error.to_line()))
+        }
+    }
+}
+
 /// Returns the other key of `key`'s key pair, which has the object class `class`. Returns `None` if that key does not
 /// exist or is not visible to the user.
 pub fn find_paired_key(session: &Session, key: u64, class: u64) -> Result<Option<u64>, Failure> {

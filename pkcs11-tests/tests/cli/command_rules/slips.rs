@@ -121,3 +121,18 @@ fn the_directory_of_certbot_imports_cleanly() {
     assert!(!two_keys.succeeded && two_keys.stderr.contains("one private key"), "{}", two_keys.text());
     assert!(!start.output("strongroom key list").contains("www"));
 }
+
+#[test]
+fn a_repeated_key_id_is_named() {
+    for command in [
+        "create new --id 0a",
+        "create new --type AES-256 --id 0a",
+        "generate-symmetric aes --key-length-bytes 16 --label new --attributes id=0x0a",
+        "import plain.key --id 0a",
+        "import secret secret.bin --key-type aes --id 0a",
+        "import wrapped secret.wrapped --transport transport --key-type-class aes --id 0a",
+        "set-attribute hmac --name id --value 0x0a",
+    ] {
+        check(&format!("strongroom key {command}"), true, "2 keys now have the CKA_ID 0a");
+    }
+}

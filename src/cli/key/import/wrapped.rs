@@ -12,6 +12,7 @@ use strongroom_client::admin::Session;
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 use strongroom_operations::import::plan_unwrap;
+use strongroom_operations::key::find::warn_duplicate_id;
 use strongroom_operations::key::find::warn_duplicate_label;
 
 /// The type and class of a wrapped key, named as in the CloudHSM CLI.
@@ -121,6 +122,7 @@ impl WrappedKeyImport<'_> {
         }
         if !found.present {
             warn_duplicate_label(session, &found.label);
+            found.id.iter().for_each(|id| warn_duplicate_id(session, id));
         }
         warn_of_unsuitable_parent(session, self.unwrapping, self.name);
         let id = hex(&found.id.unwrap_or_default());
