@@ -7,6 +7,7 @@ use crate::Arguments;
 use crate::output::Failure;
 use clap::builder::StyledStr;
 use clap::{Command, CommandFactory};
+use std::ffi::OsString;
 use std::fmt::Write;
 
 /// Each released name with its current one. In both directions, the first row that matches applies.
@@ -94,6 +95,34 @@ fn edit_subcommands(parent: Command, path: &str, edit: &dyn Fn(Command, &str) ->
         let path = format!("{path} {}", command.get_name());
         edit(edit_subcommands(command, &path, edit), path.trim_start())
     })
+}
+
+/// Positional arguments that an option can replace: the commands, the argument's ID, and those options.
+const REPLACEABLE_POSITIONALS: &[(&str, &str, &[&str])] = &[
+    ("crypto", "name", &["--key-label", "--key-id"]),
+    ("crypto verify", "file", &["--data", "--data-path"]),
+];
+
+/// Returns the tree that `build` makes, without the positional arguments that options in `args` replace, so that the next
+/// ones move up. Returns `None` if there are no such options.
+pub(crate) fn without_replaced_positionals(build: fn() -> Command, args: &[OsString]) -> Option<Command> {
+    let args = args.split(|word| word == "--").next().unwrap_or_default();
+    let is_given =
+        |option: &&str| args.iter().any(|word| word.to_string_lossy().split('=').next() == Some(option));
+    let replaced: Vec<_> =
+        REPLACEABLE_POSITIONALS.iter().filter(|(.., options)| options.iter().any(is_given)).collect();
+    let edit = |mut command: Command, name: &str| {
+        for (group, id, _) in &replaced {
+            if strip_command(name, group).is_some()
+                && command.get_positionals().any(|argument| argument.get_id() == id)
+            {
+                // clap cannot remove an argument, but one with a long name has no position.
+                command = command.mut_arg(id, |argument| argument.long(id).hide(true));
+            }
+        }
+        command
+    };
+    (!replaced.is_empty()).then(|| edit_subcommands(build(), "", &edit))
 }
 
 /// Returns the tree in which former names are hidden, for completions and manual pages.

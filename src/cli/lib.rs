@@ -166,6 +166,8 @@ impl Arguments {
         mut args: Vec<OsString>,
     ) -> Result<Arguments, clap::Error> {
         let words = args.iter().skip(1).cloned().collect();
+        let mut shifted = command_tree::without_replaced_positionals(Arguments::command, &args);
+        let description = shifted.as_mut().unwrap_or(description);
         let parsed = description.try_get_matches_from_mut(&args).and_then(|mut matches| {
             let line = Arc::new(CommandLine::new(description, &matches));
             if !line.misplaced.is_empty() {
@@ -179,7 +181,8 @@ impl Arguments {
         });
         // Help and errors come from the tree that people see, which takes too long to build for every command.
         parsed.map_err(|error| {
-            command_tree::for_help()
+            command_tree::without_replaced_positionals(command_tree::for_help, &args)
+                .unwrap_or_else(command_tree::for_help)
                 .try_get_matches_from(&args)
                 .err()
                 .unwrap_or_else(|| error.format(description))

@@ -136,3 +136,22 @@ fn a_repeated_key_id_is_named() {
         check(&format!("strongroom key {command}"), true, "2 keys now have the CKA_ID 0a");
     }
 }
+
+#[test]
+fn an_option_can_replace_a_positional_argument() {
+    let sandbox = fixture().copy();
+    sandbox.output(
+        "strongroom crypto sign --key-label site data --out sig
+        strongroom crypto verify --key-label=site data sig
+        strongroom crypto verify site --data-path data sig
+        strongroom crypto verify --key-label site --data data sig
+        strongroom crypto sign --key-label site data ca.pem | strongroom crypto verify site --files-from -
+        cp data ./--data; strongroom crypto verify site -- --data sig
+        strongroom crypto encrypt data --key-id 0a | strongroom crypto decrypt aes | cmp - data",
+    );
+    assert_contains(
+        &sandbox.run("strongroom crypto sign --key-label site data --out data").stderr,
+        "also an input",
+    );
+    assert_contains(&sandbox.run("strongroom crypto verify --key-label site data").stderr, "--signature");
+}
