@@ -36,6 +36,7 @@ use std::path::PathBuf;
 use strongroom_base::error::Error;
 use strongroom_model::key_change::KeyChange;
 use strongroom_operations::key::find::{find_key_to_give_up, find_private_or_secret, find_unique_key};
+use strongroom_operations::key::state::warn_of_remaining_limit;
 use versions::VersionScope;
 
 #[derive(clap::Subcommand)]
@@ -219,6 +220,7 @@ impl KeyCommand {
                 selection
                     .change(&session, KeyChange::Share(names.clone()))
                     .map_err(|error| explain_key_change_error(&session, found, error, key))?;
+                warn_of_remaining_limit(&session, found, key);
                 Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} may be used by {}.", names.join(", ")),
                     key,

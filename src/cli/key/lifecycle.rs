@@ -26,6 +26,7 @@ use strongroom_model::object::{Value, validity};
 use strongroom_model::token::Handle;
 use strongroom_operations::key::find::{find_key_to_give_up, find_private_or_secret};
 use strongroom_operations::key::names::argument;
+use strongroom_operations::key::state::warn_of_remaining_limit;
 use strongroom_operations::key::state::{
     KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now, format_date, read_attribute,
     read_text_attribute,
@@ -221,9 +222,9 @@ fn set_suspended(session: &Session, key: &str, suspended: bool, only: VersionSco
     let data = json!({ "key": key, "suspended": suspended });
     if !suspended {
         changed.map_err(explain)?;
-        return Ok(
-            selected.add_versions_to_output(Output::message(format!("{key} can be used again."), data))
-        );
+        let is_limited = warn_of_remaining_limit(session, found, key);
+        let result = if is_limited { "is no longer suspended" } else { "can be used again" };
+        return Ok(selected.add_versions_to_output(Output::message(format!("{key} {result}."), data)));
     }
     let confirmation = Confirmation::wait(&changed, || session.unconfirmed_members()).map_err(explain)?;
     OtherHalves::find(session, &selected.keys, &selected.class, |_| true)
@@ -305,6 +306,7 @@ fn set_validity(
     let (from, until) = (date(CKA_START_DATE)?, date(CKA_END_DATE)?);
     note_change("the start date", &before[0], &from);
     note_change("the end date", &before[1], &until);
+    warn_of_remaining_limit(session, found, key);
     let sentence = match (&*from, &*until) {
         ("", "") => format!("{key} has no start or end date."),
         (from, "") => format!("{key} may be used from {from} on."),

@@ -5,6 +5,7 @@ pub use strongroom_model::key_state::{KeyState, STATE_ATTRIBUTES, compute_key_st
 use super::names::argument;
 use strongroom_base::error::Error;
 use strongroom_base::hint::{Hint, hint};
+use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::{AttributeType, Value};
 use strongroom_model::token::Handle;
@@ -28,6 +29,20 @@ pub fn format_suspension_advice(key: &str) -> Hint {
          key rotate {key} --retire-now`. `strongroom key resume {key}` ends the suspension.",
         key
     )
+}
+
+/// Warns if the key's state limits its use. It follows a command that has lifted another limit, and returns whether it warned.
+pub fn warn_of_remaining_limit(session: &Session, key: Handle, name: &str) -> bool {
+    let values = session.attributes(key, STATE_ATTRIBUTES).unwrap_or_default();
+    let limit = match compute_key_state(&values, date_days_from_now(0)) {
+        KeyState::InUse | KeyState::Pending => return false,
+        KeyState::Suspended => "is suspended, so nobody can use it",
+        KeyState::NotYetValid => "has not reached its start date, so nobody can use it yet",
+        KeyState::Expired => "is past its end date, so it only verifies, decrypts and unwraps",
+        KeyState::Replaced => "is a retired version, which stops signing and encrypting at its end date",
+    };
+    queue_notice(format!("Warning: {name} {limit}."));
+    true
 }
 
 pub fn read_bytes_attribute(session: &Session, key: Handle, kind: AttributeType) -> Result<Vec<u8>, Failure> {

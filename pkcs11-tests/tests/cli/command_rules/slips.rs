@@ -155,3 +155,18 @@ fn an_option_can_replace_a_positional_argument() {
     );
     assert_contains(&sandbox.run("strongroom crypto verify --key-label site data").stderr, "--signature");
 }
+
+#[test]
+fn a_key_is_not_called_usable_while_another_limit_holds() {
+    let expired = "strongroom key set-validity site --until 2020-01-01 2>/dev/null";
+    let suspended = "strongroom key suspend site";
+    let resumed = fixture().copy().run(&format!("{expired}; {suspended}; strongroom key resume site"));
+    assert!(!resumed.stdout.contains("can be used again"), "{}", resumed.text());
+    assert_contains(&resumed.stderr, "past its end date");
+    check(&format!("{expired}; strongroom key share site bob"), true, "past its end date");
+    check(
+        &format!("{suspended}; strongroom key set-validity site --until 2090-01-01"),
+        true,
+        "nobody can use it",
+    );
+}
