@@ -13,6 +13,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use strongroom_base::lock::locked;
+use strongroom_base::notices::queue_notice;
 use strongroom_base::path::{STANDARD_STREAM, is_standard_stream};
 use strongroom_base::warning::print_stderr;
 
@@ -108,6 +109,14 @@ impl CommandLine {
 
     pub(crate) fn has_value(&self, name: &str, matches: impl Fn(&str) -> bool) -> bool {
         self.arguments.get(name).into_iter().flatten().any(|value| matches(&value.to_string_lossy()))
+    }
+
+    /// Warns of an empty label, which usually comes from a variable that is not set.
+    pub(crate) fn warn_of_empty_label(&self) {
+        let is_empty = |name: &&str| self.has_value(name, |label| label.trim().is_empty());
+        if ["label", "--label", "--private-label", "--public-label"].iter().any(is_empty) {
+            queue_notice("Warning: the label is empty.".into());
+        }
     }
 
     /// Whether both arguments were given, with different values.

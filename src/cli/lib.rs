@@ -214,6 +214,9 @@ impl Arguments {
         if self.request.is_some() {
             return outcome;
         }
+        if outcome.is_ok() {
+            self.line.warn_of_empty_label();
+        }
         running_programs::wait_until_obeyed(&self.line.command);
         outcome
             .map(|output| cluster::admin::outdated::warn_after_command(&self.line.command, context, output))

@@ -27,6 +27,10 @@ fn build_local_row(slot: &SlotConfig, token: &Token) -> SlotRow {
 }
 
 pub(crate) fn rename_token(context: &mut Context, label: &str) -> CommandResult {
+    if label.trim().is_empty() {
+        return Err(Failure::usage("The label is empty; nothing was changed.")
+            .hint("programs find a token by its label, so give it one."));
+    }
     let token = context.require_ready_token()?;
     let former = token.info()?.label;
     let officer = context.log_in_officer(false)?;

@@ -170,3 +170,21 @@ fn a_key_is_not_called_usable_while_another_limit_holds() {
         "nobody can use it",
     );
 }
+
+#[test]
+fn an_empty_label_is_refused_or_named() {
+    check("strongroom slot rename ''", false, "The label is empty");
+    check("strongroom slot rename ' '", false, "The label is empty");
+    for command in [
+        "key generate-symmetric aes --key-length-bytes 16 --label ''",
+        "key import plain.key --label ''",
+        "--config empty.toml init --label ''",
+    ] {
+        check(&format!("strongroom {command}"), true, "the label is empty");
+    }
+    check(
+        "strongroom key set-attribute aes --name label --value ''",
+        true,
+        "Changed label from aes to none.",
+    );
+}
