@@ -29,7 +29,7 @@ use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use cryptoki_sys::{CKO_PRIVATE_KEY, CKO_SECRET_KEY};
 use list::list_keys;
-use refusal::explain_key_change_error;
+use refusal::explain_sharing_error;
 use serde_json::json;
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -219,7 +219,7 @@ impl KeyCommand {
                 }
                 selection
                     .change(&session, KeyChange::Share(names.clone()))
-                    .map_err(|error| explain_key_change_error(&session, found, error, key))?;
+                    .map_err(|error| explain_sharing_error(&session, found, error, key))?;
                 warn_of_remaining_limit(&session, found, key);
                 Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} may be used by {}.", names.join(", ")),
@@ -233,7 +233,7 @@ impl KeyCommand {
                 let selection = sharing.only.select(&session, key, found)?;
                 selection
                     .change(&session, KeyChange::Unshare(names.clone()))
-                    .map_err(|error| explain_key_change_error(&session, found, error, key))?;
+                    .map_err(|error| explain_sharing_error(&session, found, error, key))?;
                 refuse_unsharing_owner(&selection.owner, &names)?;
                 Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} can no longer be used by {}.", names.join(", ")),
@@ -246,7 +246,7 @@ impl KeyCommand {
                 let selection = only.select(&session, key, found)?;
                 selection
                     .change(&session, KeyChange::Transfer(to.clone()))
-                    .map_err(|error| explain_key_change_error(&session, found, error, key))?;
+                    .map_err(|error| explain_sharing_error(&session, found, error, key))?;
                 Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} now belongs to {to}."),
                     key,

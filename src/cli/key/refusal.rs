@@ -13,8 +13,7 @@ pub(crate) fn build_key_change_error(error: Error, key: &str) -> Failure {
     error.explain(|code| match code {
         Code::ActionProhibited => failure!("Only the owner of {key} may do that; nothing was changed.")
             .hint("run `strongroom key list` to see the key's owner."),
-        Code::ArgumentsBad | Code::AttributeValueInvalid => Failure::new("Nothing was changed.")
-            .hint("only crypto users (CU) can own or use keys; `strongroom user list` shows all users."),
+        Code::ArgumentsBad | Code::AttributeValueInvalid => Failure::new("Nothing was changed."),
         Code::KeyChanged => build_rotated_key_error(key),
         _ => code.into(),
     })
@@ -46,6 +45,16 @@ pub(crate) fn explain_key_change_error(session: &Session, found: Handle, error: 
         }
         _ => build_key_change_error(Error::new(code), key),
     })
+}
+
+/// Like [`explain_key_change_error`], for a change that names users.
+pub(crate) fn explain_sharing_error(session: &Session, found: Handle, error: Error, key: &str) -> Failure {
+    let is_about_names = matches!(error.code(), Code::ArgumentsBad | Code::AttributeValueInvalid);
+    let failure = explain_key_change_error(session, found, error, key);
+    if !is_about_names {
+        return failure;
+    }
+    failure.hint("only crypto users (CU) can own or use keys; `strongroom user list` shows all users.")
 }
 
 pub(super) fn build_rotated_key_error(key: &str) -> Failure {

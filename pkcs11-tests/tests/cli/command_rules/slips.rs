@@ -188,3 +188,13 @@ fn an_empty_label_is_refused_or_named() {
         "Changed label from aes to none.",
     );
 }
+
+#[test]
+fn the_rotation_of_a_key_with_a_former_approver_advises_new_approvers() {
+    let run = fixture().copy().run(
+        "{ make_closed_key_with_spare && strongroom approver remove cy; } >/dev/null 2>&1; strongroom key rotate root",
+    );
+    assert!(!run.succeeded && !run.stderr.contains("only crypto users"), "{}", run.text());
+    assert_contains(&run.stderr, "strongroom key set-approvers");
+    check("strongroom key share site so", false, "only crypto users");
+}
