@@ -5,6 +5,7 @@ mod approvers;
 pub(crate) mod attributes;
 mod create;
 mod describe;
+mod export;
 pub(crate) mod generate;
 pub(crate) mod import;
 mod lifecycle;
@@ -76,14 +77,14 @@ pub(crate) enum KeyCommand {
     /// Change an attribute of one of your keys. Only an officer can mark a key as trusted.
     SetAttribute(attributes::SetAttribute),
     SetApprovers(approvers::SetApprovers),
-    /// Write the public key of a key pair as PEM.
+    /// Write the public key of a key pair, as PEM, DER, an SSH line or a JWK.
     #[command(name = "export", alias = "generate-file")]
     GenerateFile {
         /// The key's label or its id.
         key: String,
         /// The file format.
         #[arg(long, value_enum, default_value = "pem")]
-        encoding: FileEncoding,
+        encoding: export::FileEncoding,
         /// The file to write [default: standard output].
         #[arg(long = "out", alias = "path", value_name = "FILE")]
         path: Option<PathBuf>,
@@ -152,11 +153,6 @@ impl SharingOptions {
     }
 }
 
-#[derive(Clone, Copy, clap::ValueEnum)]
-pub(crate) enum FileEncoding {
-    Pem,
-}
-
 impl Run for KeyCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
@@ -174,8 +170,8 @@ impl Run for KeyCommand {
             KeyCommand::SetApprovers(command) => command.run(context),
             #[cfg(unix)]
             KeyCommand::Replicate { key, to } => replicate::key(context, key, to),
-            KeyCommand::GenerateFile { key, path, encoding: FileEncoding::Pem } => {
-                describe::export_public_key(context, key, path.as_deref())
+            KeyCommand::GenerateFile { key, path, encoding } => {
+                export::export_public_key(context, key, *encoding, path.as_deref())
             }
             other => other.run_as_user(context),
         }

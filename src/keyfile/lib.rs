@@ -10,6 +10,7 @@ mod legacy_pem;
 pub mod names;
 pub mod pem;
 mod pkcs12;
+pub mod public_key;
 pub mod read;
 mod ssh;
 pub mod ssh_signature;

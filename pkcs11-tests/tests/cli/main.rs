@@ -17,6 +17,7 @@ mod large_files;
 mod module_interop;
 mod options;
 mod other_accounts;
+mod public_key_export;
 mod secret_files;
 mod softhsm2_migration;
 mod systemd_units;

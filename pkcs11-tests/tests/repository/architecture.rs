@@ -20,7 +20,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("cli", "certificate > crypto kms > key > replicate"),
     (
         KEY_COMMANDS,
-        "create lifecycle open replicate transport wrap > import rotate > generate > describe > list > attributes \
+        "create lifecycle open replicate transport wrap > import rotate > export generate > describe > list > attributes \
          > approvers versions > method openings purpose refusal result warnings > algorithm",
     ),
 ];

@@ -1,9 +1,8 @@
-//! `key info` and `key export`: show a key's attributes, and export its public key.
+//! `key info`: shows a key's attributes.
 
 use super::attributes;
 use super::list::{KeyRow, describe_key};
 use super::openings::{KnownOpenings, list_openings};
-use super::result::write_public_data;
 use super::warnings::describe_trust_risks;
 use crate::context::Context;
 use crate::mechanism::key_type_names;
@@ -11,11 +10,9 @@ use crate::output::{CommandResult, Failure, Output, failure, render_hint};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
-use std::path::Path;
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
 use strongroom_crypto::{Curve, Edwards, Hash, Montgomery};
-use strongroom_keyfile::pem;
 use strongroom_model::exposure::{self, ASSESSED_ATTRIBUTES};
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_RECIPE_UNMET, CKA_STRONGROOM_TRANSPORT, Value,
@@ -376,16 +373,4 @@ pub(crate) fn find_public_key_info(session: &Session, name: &str) -> Result<Vec<
             .hint("run `strongroom key list` to see the available keys.")),
         _ => Err(build_ambiguous_name_error(session, "key pairs", name, &keys)),
     }
-}
-
-/// Writes the public key as PEM to a file or to standard output.
-pub(crate) fn export_public_key(context: &mut Context, name: &str, path: Option<&Path>) -> CommandResult {
-    let (_, info) = context.find(|session| find_public_key_info(session, name))?;
-    let text = pem::encode("PUBLIC KEY", info);
-    write_public_data(
-        "public key",
-        path,
-        text.into_bytes(),
-        |text| json!({ "key": name, "pem": String::from_utf8_lossy(text) }),
-    )
 }

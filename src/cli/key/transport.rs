@@ -2,10 +2,11 @@
 //! customer. The customer wraps their key with it (`openssl`, or `key wrap-for`, which needs no token), and `key import
 //! wrapped` imports the result.
 
+use super::attributes;
+use super::export::{FileEncoding, export_public_key};
 use super::generate::{generate_pair, generate_random_key_id};
 use super::method::{OaepHashes, WrapMethod};
 use super::result::write_wrapped_key;
-use super::{attributes, describe};
 use crate::context::{Context, Run};
 use crate::key::import::options::{EncodingOption, KeyPassword};
 use crate::output::{CommandResult, Failure, Output, failure};
@@ -77,7 +78,7 @@ impl Run for TransportCommand {
         let (label, bits, days) = match self {
             TransportCommand::Create { label, modulus_size_bits, days } => (label, *modulus_size_bits, *days),
             TransportCommand::Export { transport, path } => {
-                return describe::export_public_key(context, transport, path.as_deref());
+                return export_public_key(context, transport, FileEncoding::Pem, path.as_deref());
             }
         };
         let (id, last) = (generate_random_key_id()?, date_days_from_now(days));
