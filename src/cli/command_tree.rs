@@ -3,8 +3,8 @@
 //! Every released name still parses. Those names also identify commands in the tables of acts and requests, and in the
 //! hints that a host sends, because its client may be older. They are translated when they are printed.
 
-use crate::Arguments;
 use crate::output::Failure;
+use crate::{Arguments, examples};
 use clap::builder::StyledStr;
 use clap::{Command, CommandFactory};
 use std::ffi::OsString;
@@ -142,12 +142,19 @@ pub(crate) fn for_help() -> Command {
             command.get_after_help().map(ToString::to_string),
             list_specialised(&command, name),
             Some("`strongroom --help` has the options of every command, such as --json and --user.".into()),
+            format_example(&command, name),
         ];
         let is_hidden = command.is_hide_set() || SPECIALISED.contains(&name);
         command.hide(is_hidden).after_help(notes.into_iter().flatten().collect::<Vec<_>>().join("\n\n"))
     });
     let help = render_top_level_help(&root);
     root.override_help(help).mut_args(|option| option.hide_short_help(true).hide_long_help(true))
+}
+
+fn format_example(command: &Command, name: &str) -> Option<String> {
+    let header = command.get_styles().get_header();
+    let lines: String = examples::find(command, name).iter().map(|line| format!("\n  {line}")).collect();
+    (!lines.is_empty()).then(|| format!("{header}Example:{header:#}{lines}"))
 }
 
 fn list_specialised(parent: &Command, path: &str) -> Option<String> {
@@ -176,7 +183,9 @@ fn render_top_level_help(root: &Command) -> StyledStr {
     let options = options.mut_args(|option| option.hide_short_help(false));
     // clap's own row would promise more from `--help` than from `-h`.
     let help = clap::arg!(-h --help "Print help").help_heading(None);
-    options.disable_help_flag(true).arg(help).help_template(template + "\n{all-args}").render_help()
+    let example = format_example(root, "").unwrap_or_default();
+    let template = format!("{template}\n{{all-args}}\n\n{example}");
+    options.disable_help_flag(true).arg(help).help_template(template).render_help()
 }
 
 #[cfg(all(test, unix))]

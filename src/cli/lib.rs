@@ -2,7 +2,7 @@
 //! and token layers directly, never the C interface.
 //!
 //! To add a group, write a file with its commands and `impl Run`, and add a `mod` line and a row in `commands!` below,
-//! and its name to a heading in `command_tree.rs`.
+//! its name to a heading in `command_tree.rs`, and an example for each command to `examples.txt`.
 //! A command returns an `output::Output`, which is shown as a table or as JSON, or an `output::Failure`, which says
 //! what to do next. It gets the token and the acting user from its `Context`, and prints nothing itself.
 //!
@@ -29,6 +29,7 @@ mod doctor;
 #[cfg(unix)]
 mod emergency;
 mod enroll;
+mod examples;
 mod expiring;
 mod explain;
 #[cfg(feature = "fuzzing")]

@@ -7,6 +7,7 @@ mod certificate_renewal;
 mod certificates;
 mod command_rules;
 mod doctor;
+mod examples;
 mod getting_started;
 mod import;
 mod import_formats;
