@@ -12,10 +12,13 @@ use rusqlite::ffi;
 use std::ffi::{c_int, c_void};
 use std::sync::OnceLock;
 
-// SQLite 3.55 writes a frame's page before its header. The header that ends a commit would then stay in the buffer, and a
-// commit that is not synced would be lost if the process were killed.
-const _: () =
-    assert!(ffi::SQLITE_VERSION_NUMBER < 3_055_000, "the buffer needs a frame's header before its page");
+/// SQLite 3.55 writes a frame's page before its header. The header that ends a commit would then stay in the buffer, and a
+/// commit that is not synced would be lost if the process were killed.
+const FIRST_UNSUPPORTED_VERSION: c_int = 3_055_000;
+const _: () = assert!(
+    ffi::SQLITE_VERSION_NUMBER < FIRST_UNSUPPORTED_VERSION,
+    "the buffer needs a frame's header before its page"
+);
 
 /// Length of a frame header (SQLite file format, 4.1). The WAL's file header is longer.
 const FRAME_HEADER_LENGTH: usize = 24;
@@ -54,6 +57,10 @@ pub(crate) fn extra_file_size(base_size: c_int) -> c_int {
 /// # Safety
 /// `file` must be a WAL opened by SQLite's "unix" VFS, followed by [`extra_file_size`] spare bytes.
 pub(crate) unsafe fn enable_buffering(file: *mut ffi::sqlite3_file) {
+    // A build can link the system's SQLite, which may be newer than the bindings.
+    if rusqlite::version_number() >= FIRST_UNSUPPORTED_VERSION {
+        return;
+    }
     // SAFETY: the method table of an open file is a SQLite constant.
     unsafe {
         let original = ORIGINAL_METHODS.get_or_init(|| &*(*file).pMethods);
