@@ -74,6 +74,9 @@ impl TlsFiles {
     }
 
     fn load_configs(&self) -> Result<ConfigsByGroup, Failure> {
+        if PrivateKeyDer::pem_file_iter(&self.private_key).is_ok_and(|keys| keys.count() > 1) {
+            log::warn!("{} has several private keys, and only the first is used", self.private_key.display());
+        }
         let mut configs = Vec::new();
         for group in CLASSICAL_GROUPS {
             let provider = CryptoProvider { kx_groups: vec![X25519MLKEM768, group], ..default_provider() };

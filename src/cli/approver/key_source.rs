@@ -4,6 +4,7 @@ use crate::output::{Failure, failure, usage};
 use std::path::Path;
 use strongroom_base::pasted::decode_pasted_bytes;
 use strongroom_base::text::read_small;
+use strongroom_keyfile::pem;
 use strongroom_keyfile::ssh_signature::public_line_of_private_key;
 use strongroom_model::approval::{ApproverKey, ApproverKeyFile};
 
@@ -21,8 +22,16 @@ impl KeySource {
         let name = path.display();
         let bytes =
             read_small(path).map_err(|error| failure!("{name} cannot be read: {error}.").hint(ADVICE))?;
-        KeySource::parse(&bytes)
-            .map_err(|reason| failure!("{name} cannot be used as an approver's key: {reason}.").hint(ADVICE))
+        let source = KeySource::parse(&bytes).map_err(|reason| {
+            failure!("{name} cannot be used as an approver's key: {reason}.").hint(ADVICE)
+        })?;
+        let blocks = pem::blocks(&bytes).unwrap_or_default();
+        let used = blocks.iter().position(|block| block.tag() == "OPENSSH PRIVATE KEY");
+        pem::note_unused_blocks(path, &blocks, |index| Some(index) == used);
+        if used.is_some() {
+            pem::note_keys_outside_blocks(path, &bytes);
+        }
+        Ok(source)
     }
 
     fn parse(bytes: &[u8]) -> Result<KeySource, &'static str> {

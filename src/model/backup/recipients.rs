@@ -8,6 +8,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::{from_hex, hex};
+use strongroom_base::notices::note_skipped;
 use strongroom_base::pasted::{JoinedWords, decode_pasted_bytes, without_comments};
 use strongroom_crypto::{Hash, Secret, hpke};
 use zeroize::{Zeroize, Zeroizing};
@@ -114,16 +115,17 @@ impl BackupSecret {
     /// Parses a recovery key file, ignoring comment lines. Fails with `ArgumentsBad` if it contains no key.
     pub fn from_key_file(text: &[u8]) -> Result<BackupSecret> {
         let text = Zeroizing::new(decode_pasted_bytes(text));
-        find_keys(PRIVATE_KEY_PREFIX, &Zeroizing::new(without_comments(&text)))
-            .into_iter()
-            .flatten()
-            .next()
-            .map(BackupSecret::Recovery)
-            .ok_or_else(|| {
-                Error::ArgumentsBad.because(
+        let mut keys =
+            find_keys(PRIVATE_KEY_PREFIX, &Zeroizing::new(without_comments(&text))).into_iter().flatten();
+        let key = keys.next().ok_or_else(|| {
+            Error::ArgumentsBad.because(
                 "no recovery key in that file: expected a line that starts with strongroom-recovery-secret-",
             )
-            })
+        })?;
+        if keys.next().is_some() {
+            note_skipped("--recovery-key", "all keys in the file but the first");
+        }
+        Ok(BackupSecret::Recovery(key))
     }
 }
 

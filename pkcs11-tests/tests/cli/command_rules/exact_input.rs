@@ -88,3 +88,29 @@ fn damaged_blocks_comments_and_requested_extensions_are_named() {
         assert!(run.succeeded && run.stderr.contains(skipped), "{}", run.text());
     }
 }
+
+#[test]
+fn a_second_key_in_a_file_of_one_key_is_named() {
+    let ssh_keys = "for name in a b; do ssh-keygen -q -t ed25519 -N '' -f $name; done";
+    for (script, skipped) in [
+        (
+            "strongroom backup recovery-key generate --out new >/dev/null; cat recovery.key new >two
+            strongroom backup verify backup --recovery-key two"
+                .to_owned(),
+            "all keys in the file but the first",
+        ),
+        (format!("{ssh_keys}; cat a b >two; strongroom approver show two"), "PEM block 2 of 2"),
+        (
+            format!("{ssh_keys}; cat a.pub ca.pem >two; strongroom approver add cy --public-key two"),
+            "CERTIFICATE",
+        ),
+        (
+            "cat plain.key plain.key >two
+            first_line strongroom kms serve --address 127.0.0.1:0 --certificate plain.crt --private-key two"
+                .to_owned(),
+            "several private keys",
+        ),
+    ] {
+        assert_contains(&fixture().copy().run(&script).text(), skipped);
+    }
+}
