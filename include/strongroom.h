@@ -53,7 +53,7 @@
 #define CKA_STRONGROOM_TRANSPORT (CKA_VENDOR_DEFINED | 0x53520018UL)
 
 /* Both of these in the template of a new private or secret token key make it a closed key, which works only while its
- * approvers have opened it (docs/reference/two-person-control.md); read only afterwards. The first has the public lines of 2 to 16
+ * approvers have opened it (docs/specification/two-person-control.md); read only afterwards. The first has the public lines of 2 to 16
  * registered approvers, as `strongroom approver list --json` shows them, one on each line, and is empty for other keys.
  * The second is a CK_ULONG of at least 2: how many of them the key needs. */
 #define CKA_STRONGROOM_APPROVERS (CKA_VENDOR_DEFINED | 0x53520020UL)

@@ -1,4 +1,4 @@
-# Prometheus alert rules for Strongroom. See docs/how-to/monitoring.md.
+# Prometheus alert rules for Strongroom. See docs/guide/audit.md.
 #
 # Give each cluster or standalone host a job of its own, with "strongroom" in its name. Rules about replicated data
 # aggregate over the job, so that one cause raises one alert rather than one for each host.

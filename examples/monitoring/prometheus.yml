@@ -1,4 +1,4 @@
-# A Prometheus configuration for one cluster of three hosts. See docs/how-to/monitoring.md.
+# A Prometheus configuration for one cluster of three hosts. See docs/guide/audit.md.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

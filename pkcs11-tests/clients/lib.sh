@@ -118,7 +118,7 @@ ends() { # ends TEXT COMMAND…: well or not, but by itself
     passed "$text"
 }
 
-commands_of() { # commands_of EXAMPLE [SECTION]: what is in the ```sh blocks of examples/EXAMPLE/README.md, or of a page
+commands_of() { # commands_of EXAMPLE [SECTION]: what is in the ```sh blocks of that example's page, or of a page
     local page=examples/$1/README.md
     [[ $1 != *.md ]] || page=$1
     awk -v section="${2:+## $2}" '/^## /{on = ($0 == section)} /^```/{code = (on || !section) && $0 == "```sh"; next} code' \

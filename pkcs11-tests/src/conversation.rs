@@ -182,7 +182,7 @@ impl Player {
         Ok(())
     }
 
-    /// Computes the proofs of docs/internals/join-protocol.md for this connection, and answers the dial-back at a new address.
+    /// Computes the proofs of docs/specification/join-protocol.md for this connection, and answers the dial-back at a new address.
     fn compute_join_proofs(&mut self) -> Outcome {
         let exported = self.connection().export(b"EXPORTER-strongroom-join")?;
         let prove = |role: &[u8]| hmac(&self.proof_key, &[role, &exported].concat());

@@ -28,7 +28,7 @@ pub fn etcd_config(slot: &SlotConfig) -> Result<&ClusterConfig, Failure> {
     slot.cluster.as_ref().ok_or_else(|| {
         Failure::new("No etcd is configured for this slot.").hint(
             "on the host, run `strongroom cluster create`, or join a cluster with the line that `cluster invite` prints there. For an \
-             etcd of your own, add a [slot.cluster] section as docs/how-to/external-etcd.md describes.",
+             etcd of your own, add a [slot.cluster] section as examples/external-etcd/README.md describes.",
         )
     })
 }

@@ -1,5 +1,5 @@
 //! The flows: everything that a mechanism may do with the bytes of a hidden key, which is a sensitive or unextractable
-//! one. Each module below is one flow, and a test copies their comments into `docs/security/promise.md`.
+//! one. Each module below is one flow, and a test copies their comments into `docs/specification/promise.md`.
 //!
 //! A hidden value is used whole, and is never joined to other bytes. The functions here return a keyed primitive or a
 //! finished result, never the bytes. A mechanism that needs them takes a [`Permit`], and so works with hidden keys only

@@ -1,4 +1,4 @@
-//! The named key management rules, each with its description and the switch that relaxes it. `docs/security/rules.txt`
+//! The named key management rules, each with its description and the switch that relaxes it. `docs/specification/rules.txt`
 //! lists them with the attack that the automated attack search finds when a rule is disabled.
 //!
 //! To add a rule, add a row here and call `reject_if_enforced` or `is_enforced` where it applies. The search then

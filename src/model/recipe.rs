@@ -1,4 +1,4 @@
-//! The recipes for parent keys (`docs/security/promise.md`).
+//! The recipes for parent keys (`docs/specification/promise.md`).
 //!
 //! A key that was unwrapped, agreed or derived can be made again from the same inputs, with other attributes. A recipe
 //! lists what its parent needs so that no such repetition reveals anything. A parent without it still works: refusing

@@ -1,4 +1,4 @@
-//! The messages by which a host reports its availability, and declines requests (docs/internals/protocol.md, "Notices and
+//! The messages by which a host reports its availability, and declines requests (docs/specification/protocol.md, "Notices and
 //! declining"). They occur only on connections that have agreed on the ALPN protocol `strongroom/2`.
 
 use crate::native::{MessageReader, MessageWriter};

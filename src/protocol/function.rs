@@ -1,5 +1,5 @@
 //! Lists every request of the remote PKCS#11 protocol, with a table of how the client routes and retries each
-//! (docs/internals/protocol.md).
+//! (docs/specification/protocol.md).
 
 use cryptoki_sys::*;
 
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn retry_table_matches_the_manual() {
-        let page = include_str!("../../docs/internals/protocol.md");
+        let page = include_str!("../../docs/specification/protocol.md");
         for retry in [Retry::WithSameKey, Retry::UnlessGone, Retry::OnceElsewhere, Retry::Never] {
             let start = format!("| `{retry:?}` |");
             let row = page.lines().find_map(|line| line.strip_prefix(&start)).expect("a row");

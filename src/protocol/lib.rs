@@ -1,4 +1,4 @@
-//! The messages and tables that a service and its clients share (docs/internals/protocol.md). This crate opens no
+//! The messages and tables that a service and its clients share (docs/specification/protocol.md). This crate opens no
 //! connection, and has no token.
 //!
 //! | module | purpose |

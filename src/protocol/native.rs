@@ -1,4 +1,4 @@
-//! The wire format between the PKCS#11 library and a service: framing and requests. See docs/internals/protocol.md. Integers are
+//! The wire format between the PKCS#11 library and a service: framing and requests. See docs/specification/protocol.md. Integers are
 //! little-endian, and C structures have the layout of 64-bit Linux.
 
 use crate::admin::frame;

@@ -1,4 +1,4 @@
-//! The wire format of prefetched attributes and mechanisms, and its limits (docs/internals/protocol.md, "Prefetching").
+//! The wire format of prefetched attributes and mechanisms, and its limits (docs/specification/protocol.md, "Prefetching").
 //!
 //! The service encodes with this module, and the client validates with it. A host's response is untrusted input.
 

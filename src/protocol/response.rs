@@ -1,4 +1,4 @@
-//! Responses on the wire (docs/internals/protocol.md): a return value, the output, and a trailer.
+//! Responses on the wire (docs/specification/protocol.md): a return value, the output, and a trailer.
 //!
 //! The trailer tells the client what a call did at the service, so that the client need not infer it. A service sends one only
 //! if the request asks for it, and older services never do.

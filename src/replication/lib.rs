@@ -1,7 +1,7 @@
 //! Replicates a token between the hosts of a cluster through etcd.
 //!
 //! Each host reads and writes only its own token file. Changes are replicated as encrypted, signed records, whose
-//! meaning this crate does not know. docs/internals/file-format.md describes the layout in etcd, and docs/internals/cluster-design.md the
+//! meaning this crate does not know. docs/specification/file-format.md describes the layout in etcd, and docs/specification/cluster-design.md the
 //! invariants.
 //!
 //! The agent is the replication daemon: `strongroom agent`, or the service if etcd is managed. The outbox is the token

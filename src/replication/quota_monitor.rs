@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const QUOTA_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of this host's old status values in etcd's history above which we warn that etcd is not being compacted.
 /// It equals one day of statuses from an idle host, or five hours from a busy one. An etcd that is set up as in
-/// docs/how-to/external-etcd.md keeps at most two hours.
+/// examples/external-etcd/README.md keeps at most two hours.
 const MAX_RETAINED_STATUSES: i64 = 24 * 60 * 60 / 5;
 /// A warning is raised when etcd's database reaches this percentage of its quota.
 const WARNING_THRESHOLD_PERCENT: i64 = 75;

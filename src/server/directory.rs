@@ -1,5 +1,5 @@
 //! The service's part in the cluster's directory: it publishes this host's address, caches the directory, and answers
-//! directory requests (docs/internals/protocol.md).
+//! directory requests (docs/specification/protocol.md).
 
 use crate::Server;
 use crate::host_connections::peer_server_name;

@@ -1,5 +1,5 @@
 //! Decides whether a request is executed, given the host's state. The native and the administration protocol both ask
-//! here (docs/internals/protocol.md).
+//! here (docs/specification/protocol.md).
 //!
 //! | host | client that reads notices | older client |
 //! |---|---|---|

@@ -1,7 +1,7 @@
 //! The server side of Strongroom's native protocol (`remote` in the pkcs11 crate). It supports every PKCS#11 function
 //! and mechanism, and lets one client process share its sessions across several connections.
 //!
-//! A connection's [`RequestGate`] applies to batches of requests (docs/internals/protocol.md, "Notices and declining").
+//! A connection's [`RequestGate`] applies to batches of requests (docs/specification/protocol.md, "Notices and declining").
 //!
 //! The first request decides for its whole batch. So a client never has to work out which part of a round trip took
 //! effect, and a login is never separated from the request that makes it resumable.

@@ -54,7 +54,7 @@ pub fn listen(address: SocketAddr, is_dual_stack: bool) -> std::result::Result<T
     crate::tcp::bind(address, is_dual_stack).map_err(|error| {
         let is_sandboxed = error.raw_os_error() == Some(libc::EAFNOSUPPORT);
         let failure = failure!("The service cannot listen on {address}: {error}.").hint(match is_sandboxed {
-            true => "give the service's systemd unit network access, as docs/how-to/listen.md shows.",
+            true => "give the service's systemd unit network access, as docs/guide/clients.md shows.",
             false => "choose another address with `listen` in [service], or with --listen.",
         });
         classify_bind_failure(failure, &error)

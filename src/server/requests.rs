@@ -1,4 +1,4 @@
-//! Executes the requests of one native-protocol connection (docs/internals/protocol.md): PKCS#11 functions, and the extra
+//! Executes the requests of one native-protocol connection (docs/specification/protocol.md): PKCS#11 functions, and the extra
 //! requests for session recovery and read-your-writes consistency.
 
 use super::callers::Caller;

@@ -2,7 +2,7 @@
 //!
 //! A file has format 4 until it gets the record [`FORMAT_MARKER_ID`], by whatever way: a local change, replication, a
 //! restore or a join. The same transaction raises it to format 5, which older builds refuse. A new format is described
-//! in docs/internals/file-format.md, and a new table is added to [`TABLES_CLEARED_ON_INIT`].
+//! in docs/specification/file-format.md, and a new table is added to [`TABLES_CLEARED_ON_INIT`].
 
 use super::Id;
 use super::connection::sql_error;

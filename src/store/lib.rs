@@ -8,7 +8,7 @@
 //!   detected by `verify` and by [`ReadRecords::load_current`], and by other reads unless the change was disguised.
 //! * Many processes may have the same file open.
 //!
-//! docs/internals/file-format.md describes the format, and `format.rs` defines its version.
+//! docs/specification/file-format.md describes the format, and `format.rs` defines its version.
 
 mod account_generation;
 mod acl;

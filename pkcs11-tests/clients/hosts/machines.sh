@@ -48,18 +48,19 @@ played_on() { # played_on N PAGE [SECTION]: the commands of the page. A unit sta
     XDG_CONFIG_HOME=$work/host-$1/config XDG_DATA_HOME=$work/host-$1/data play "$work/commands"
 }
 listen() { # listen N
-    awk '/^```/ { code = $0 == "```toml"; next } code' "$root/docs/how-to/listen.md" |
+    awk '/^```/ { code = $0 == "```toml"; next } code' "$root/docs/guide/clients.md" |
         if [ "$kind" = loopback ]; then sed "s/\[::\]:9466/$(address "$1"):$service_port/"; else cat; fi
     echo "socket = \"$work/host-$1/socket\""
 }
-invited() { pin=from-the-officer played_on 1 docs/how-to/add-client.md "Invite it"; }
+invited() { pin=from-the-officer played_on 1 docs/guide/clients.md "Add a client"; }
 own_password() {
     STRONGROOM_PASSWORD=from-the-officer STRONGROOM_NEW_PASSWORD=$pin on 1 user change-password --user web
 }
 # The page's sample has other names for files, other times, and the words of a terminal.
 as_in_sample() { # as_in_sample FILE
     local alike='s|/[^ ]*/strongroom/|/|g; s/ [0-9]*\.[0-9]* / /; s/  */ /g; s/ answers / reachable /'
-    diff <(awk '/^```/ { code = $0 == "```console"; next } code && !/^#/' "$root/docs/how-to/add-client.md" | sed "$alike") \
+    diff <(awk '/^## / { on = $0 == "## Add a client" } /^```/ { code = on && $0 == "```console"; next } code && !/^#/' \
+        "$root/docs/guide/clients.md" | sed "$alike") \
         <(sed "$alike" "$1")
 }
 
@@ -67,7 +68,7 @@ play_page() {
     local n
     for n in 1 2 3; do
         listen $n >>host-$n/config/strongroom/config.toml
-        step "the manual: ${members[n]} has a unit with a network" saying "AF_INET" played_on $n docs/how-to/listen.md
+        step "the manual: ${members[n]} has a unit with a network" saying "AF_INET" played_on $n docs/guide/clients.md "Serve other machines"
         start_service $n
     done
     for n in 1 2 3; do step "${members[n]} serves" until_true 30 on $n serve status; done
@@ -83,7 +84,7 @@ play_page() {
     step "all hosts answer" all_well
     "$strongroom" client status >>shown 2>&1
     [ "$kind" = loopback ] || step "the manual: its sample is what the commands print" as_in_sample shown
-    commands_of docs/how-to/add-client.md "Use a key there" >commands
+    commands_of docs/guide/clients.md "Use a key on the client" >commands
     step "the manual: a key and a request, on the client" play "$work/commands"
     step "the request verifies" openssl req -in site.csr -verify -noout
 }

@@ -1,4 +1,4 @@
-//! Converts the requests and responses of the library's protocol (docs/internals/protocol.md, "Messages") from and to JSON.
+//! Converts the requests and responses of the library's protocol (docs/specification/protocol.md, "Messages") from and to JSON.
 
 use super::pattern::{from_bytes, to_bytes};
 use crate::native::Reader;

@@ -173,11 +173,11 @@ fn mechanism_option_selects_signature_algorithm() {
 #[test]
 fn documented_key_export_commands_work() {
     let vault = CliFixture::new();
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/how-to/export-key.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/keys.md");
     let page = std::fs::read_to_string(page).expect("the page");
     let part = page
         .split("\n## ")
-        .find(|part| part.starts_with("Exporting a private key"))
+        .find(|part| part.starts_with("Export a private key"))
         .expect("the section on exporting a private key");
     let commands: String =
         part.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();

@@ -159,7 +159,7 @@ impl TestEnvironment for HostPair {
     fn setup(&self, _has_dates: bool) -> Vec<String> {
         let lines = [
             "# Slots 0 and 1 are two hosts of one cluster; slot 1 has durability = \"local\".",
-            "# docs/how-to/cluster.md sets up such hosts. Users: alice, bob and eve. Auditor: audrey.",
+            "# docs/guide/cluster.md sets up such hosts. Users: alice, bob and eve. Auditor: audrey.",
         ];
         lines.map(str::to_owned).into()
     }

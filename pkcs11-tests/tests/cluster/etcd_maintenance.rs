@@ -102,7 +102,7 @@ fn check_uncompacted_history_is_reported(hosts: &mut TestCluster) {
             (!hosts.etcd.has_revision(&record_key, alive)).then_some(())
         });
     }
-    // Follow the steps in docs/how-to/cluster.md to purge the destroyed key from etcd's history immediately.
+    // Follow the steps in examples/external-etcd/README.md to purge the destroyed key from etcd's history immediately.
     let output = hosts.strongroom(A, &["cluster", "status"], "");
     let revision = output.split_once("etcd: revision ").and_then(|(_, rest)| rest.split(',').next());
     hosts.etcd.etcdctl(&["compaction", revision.expect("a revision")]);

@@ -1,4 +1,4 @@
-//! A model of a client that follows no rules. It is enrolled and has a user's PIN, but speaks docs/internals/protocol.md without
+//! A model of a client that follows no rules. It is enrolled and has a user's PIN, but speaks docs/specification/protocol.md without
 //! the library, to three hosts whose replication it can delay. It reuses whatever it has seen, at any host and under any
 //! login. Planted secrets tell whether the hosts' guards hold (`oracle.rs`).
 //!

@@ -174,7 +174,7 @@ fn role_without_standard_streams() {
 /// reuses their numbers. The module connects again, and must not damage the daemon's files.
 ///
 /// The daemon runs without the module's background thread, which would race with the closing of descriptors: see
-/// docs/reference/token-files.md.
+/// docs/specification/storage.md.
 #[test]
 fn a_program_that_reuses_all_descriptors_keeps_its_files() {
     let hosts = &mut *cluster_without_agent_on_b();

@@ -1,4 +1,4 @@
-//! Plays docs/how-to/migrate-etcd.md on a running cluster with an external etcd.
+//! Plays examples/external-etcd/migrate.md on a running cluster with an external etcd.
 
 use pkcs11_tests::cli::{self, KillOnDrop, RunCommand, assert_contains};
 use pkcs11_tests::etcd::{Etcd, USER};
@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::Stdio;
 
-const PAGE: &str = include_str!("../../../docs/how-to/migrate-etcd.md");
+const PAGE: &str = include_str!("../../../examples/external-etcd/migrate.md");
 
 fn configure(host: &ManagedHost, etcd: &Etcd, certificates: &Path, listens: bool) {
     let file = |name| certificates.join(name);

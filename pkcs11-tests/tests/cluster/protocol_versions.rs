@@ -18,7 +18,7 @@ fn managed_host_responds_as_each_release_did() {
     }
 }
 
-/// The expected values follow from the formulas of docs/internals/join-protocol.md.
+/// The expected values follow from the formulas of docs/specification/join-protocol.md.
 #[test]
 fn roll_call_and_derived_invitations_are_those_of_release_0_4_0() {
     let first = NamedHost { name: "hsm-a".into(), address: Address::tls("hsm-a:9466").expect("an address") };

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 const SKIPPED_DIRECTORIES: [&str; 4] = ["target", ".git", "released", "vectors"];
 
@@ -28,6 +29,19 @@ fn read_project_files(ending: &str) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
     walk(repository_root(), ending, &mut found);
     found
+}
+
+/// Returns the path and text of every text file that git tracks or would track, except for the frozen copies of releases.
+fn read_tracked_files() -> Vec<(PathBuf, String)> {
+    let listed = Command::new("git")
+        .args(["-c", "safe.directory=*", "ls-files", "-z", "--cached", "--others", "--exclude-standard"])
+        .arg(":!pkcs11-tests/released")
+        .current_dir(repository_root())
+        .output()
+        .expect("git");
+    let names = String::from_utf8(listed.stdout).expect("names in UTF-8");
+    let paths = names.split_terminator('\0').map(|name| repository_root().join(name));
+    paths.filter_map(|path| Some((path.clone(), fs::read_to_string(path).ok()?))).collect()
 }
 
 /// Converts a Markdown heading to its link anchor.
@@ -116,18 +130,22 @@ fn only_the_page_on_upgrades_has_former_commands() {
     );
 }
 
-/// Checks that the pages and headings cited in comments and messages exist. Citations have the form `docs/page.md`, or
+/// Checks that the pages and headings cited in any file exist. Citations have the form `docs/page.md`, or
 /// `docs/page.md, "Heading"`.
 #[test]
 fn pages_referenced_in_code_exist() {
     let mut named = 0;
     let is_path_char = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
-    for (file, text) in [".rs", ".sh", "run", ".toml"].iter().flat_map(|ending| read_project_files(ending)) {
-        let text = text.replace("\n//! ", " ").replace("\n/// ", " ");
+    for (file, text) in read_tracked_files() {
+        let text = text.replace("\n//! ", " ").replace("\n/// ", " ").replace("\\\"", "\"");
         for (end, _) in text.match_indices(".md") {
             let begin = text[..end].rfind(|c| !is_path_char(c)).map_or(0, |before| before + 1);
             let (name, rest) = (&text[begin..end + 3], &text[end + 3..]);
-            let known = name.starts_with("docs/") || ["README.md", "ARCHITECTURE.md"].contains(&name);
+            // A script may begin with `$root/`, and a test with `/../`.
+            let name = name.trim_start_matches("root/").trim_start_matches("/../");
+            let known = name.starts_with("docs/")
+                || name.starts_with("examples/")
+                || ["README.md", "ARCHITECTURE.md"].contains(&name);
             if !known || file.ends_with("repository/documentation.rs") {
                 continue;
             }
@@ -143,7 +161,7 @@ fn pages_referenced_in_code_exist() {
             }
         }
     }
-    assert!(named > 10, "only {named} page references found: the scan is broken");
+    assert!(named > 200, "only {named} page references found: the scan is broken");
 }
 
 /// Checks that the documentation's commands are safe to paste on a production machine. An option that erases a token
@@ -195,7 +213,8 @@ const UNTESTABLE_THREATS: [(&str, &str); 9] = [
 /// A test declares the row that it covers with a comment: `/// Threat model, "Section": the row's first cell`.
 #[test]
 fn each_row_of_the_threat_model_has_a_test() {
-    let page = fs::read_to_string(repository_root().join("docs/security/threat-model.md")).expect("the page");
+    let page =
+        fs::read_to_string(repository_root().join("docs/specification/threat-model.md")).expect("the page");
     let (mut section, mut rows) = (String::new(), Vec::new());
     for line in page.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
@@ -204,11 +223,10 @@ fn each_row_of_the_threat_model_has_a_test() {
             rows.push((section.clone(), cell.to_owned()));
         }
     }
-    // Skip each table's header row, the summary, and the section that only explains the key hierarchy.
+    // Skip each table's header row, and the section that only explains the key hierarchy.
     let titles = ["the attacker", "policy", "rule"];
     rows.retain(|(section, cell)| {
-        !["Summary", "The key hierarchy"].contains(&&**section)
-            && !titles.iter().any(|title| cell.starts_with(title))
+        section != "The key hierarchy" && !titles.iter().any(|title| cell.starts_with(title))
     });
     let (mut covered, mark) = (Vec::new(), "Threat model, \"");
     for (file, text) in [".rs", ".sh", ".py"].iter().flat_map(|ending| read_project_files(ending)) {
@@ -229,11 +247,12 @@ fn each_row_of_the_threat_model_has_a_test() {
     assert!(rows.len() > 40, "only {} rows found: the scan is broken", rows.len());
 }
 
-/// Checks the table in `docs/internals/assumptions.md`: the last cell of each row must name existing tests or scripts, or explain
+/// Checks the table in `docs/specification/assumptions.md`: the last cell of each row must name existing tests or scripts, or explain
 /// why there are none.
 #[test]
 fn each_documented_assumption_has_a_test() {
-    let page = fs::read_to_string(repository_root().join("docs/internals/assumptions.md")).expect("the page");
+    let page =
+        fs::read_to_string(repository_root().join("docs/specification/assumptions.md")).expect("the page");
     let sources: String = read_project_files(".rs").into_iter().map(|(_, text)| text).collect();
     let rows = page.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| assumption"));
     let mut named = 0;

@@ -1,4 +1,4 @@
-//! Regression tests for the published attacks on PKCS#11 (listed in docs/security/attacks.md), run by an application
+//! Regression tests for the published attacks on PKCS#11 (listed in docs/specification/attacks.md), run by an application
 //! with a valid user password. Each attack fails on a token with all key rules enabled. It succeeds on a token where
 //! only the corresponding rule is relaxed, which shows that the test can fail.
 //!

@@ -1,4 +1,4 @@
-//! Tests of the promise in docs/security/promise.md, under the default rules.
+//! Tests of the promise in docs/specification/promise.md, under the default rules.
 //!
 //! `pieces` and `confusion` know no attack: they try everything of a kind, and judge the results. The third test of this
 //! sort, that of roles, needs to see inside the library, and is a unit test of the `session` crate.

@@ -1,4 +1,4 @@
-//! Tests of prefetching (docs/internals/protocol.md): equal results, no secrets, timely expiry, limits, and invalid responses.
+//! Tests of prefetching (docs/specification/protocol.md): equal results, no secrets, timely expiry, limits, and invalid responses.
 //!
 //! A client with `service_prefetch = true` reaches a service through a proxy that records and alters its responses.
 

@@ -1,5 +1,5 @@
 //! Tests that every way to access a token file (bind mounts, links, network file systems, deleted WAL files, closed
-//! descriptors) either works as `docs/reference/token-files.md` says or is rejected with advice. Programs run as child processes,
+//! descriptors) either works as `docs/specification/storage.md` says or is rejected with advice. Programs run as child processes,
 //! and mounts are made in a private namespace. Needs root (through sudo if necessary) and the package bindfs.
 
 mod at_rest;

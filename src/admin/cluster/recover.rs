@@ -25,7 +25,7 @@ impl Execute<RecoverCluster> for Host<'_> {
         let (token, etcd) = (self.token, etcd_config(self.token.config())?);
         let cluster = ManagedCluster::of(token, etcd).ok_or_else(|| {
             Failure::new("This cluster has an external etcd, which Strongroom cannot replace; nothing was changed.")
-                .hint("repair etcd, or set up an empty one and run `strongroom cluster resync`; see docs/how-to/external-etcd.md.")
+                .hint("repair etcd, or set up an empty one and run `strongroom cluster resync`; see examples/external-etcd/README.md.")
         })?;
         if token.member_id()?.is_none() || token.was_removed_from_cluster()? {
             return Err(map_not_a_member_error(Error::ActionProhibited));

@@ -56,7 +56,11 @@ fn check_tolerance(check: String, token: &Token) -> Option<Finding> {
     let view = ControlClient::of_token(token.path()).view().ok()?;
     let critical = list_critical_problems(&view);
     if !critical.is_empty() {
-        return Some(Finding::error(check, critical.join("; "), "See docs/how-to/virtual-machines.md."));
+        return Some(Finding::error(
+            check,
+            critical.join("; "),
+            "See docs/specification/cluster-operations.md.",
+        ));
     }
     let problems = list_etcd_problems(&view);
     Some(match problems.is_empty() {
@@ -108,7 +112,7 @@ fn check_cluster_connection(check: String, token: &Token) -> Option<Finding> {
         SyncVerdict::Partitioned { reason, .. } => Finding::warning(
             check,
             format!("cut off: {reason}"),
-            "See docs/how-to/troubleshooting.md, \"Why a host is partitioned\".",
+            "See docs/reference/cluster-diagnosis.md, \"Why a host is partitioned\".",
         ),
         SyncVerdict::Reading { .. } => Finding::warning(check, "catching up with the cluster", status),
         SyncVerdict::Connecting => Finding::warning(check, "connecting to the cluster", status),
@@ -129,6 +133,6 @@ fn check_cluster_connection(check: String, token: &Token) -> Option<Finding> {
 /// Returns a warning if the replication process has recorded that etcd is running out of space.
 pub(crate) fn check_etcd_space(check: String, token: &Token) -> Option<Finding> {
     let warnings = sync_lock::read_status(token.path())?.etcd_warnings;
-    let next = "docs/how-to/troubleshooting.md, \"etcd is full, or soon will be\", has the steps.";
+    let next = "docs/reference/cluster-diagnosis.md, \"etcd is full, or soon will be\", has the steps.";
     (!warnings.is_empty()).then(|| Finding::warning(check, warnings.join("; "), next))
 }

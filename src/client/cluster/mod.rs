@@ -1,5 +1,5 @@
 //! How a client follows its cluster: which hosts are members, where they are, and which of them are up to date.
-//! docs/internals/protocol.md specifies the messages, and docs/internals/cluster-design.md explains the design.
+//! docs/specification/protocol.md specifies the messages, and docs/specification/cluster-design.md explains the design.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -1,5 +1,5 @@
 //! Calls that the client answers without a round trip, because `accepted_calls` shows what the service would respond
-//! (docs/internals/protocol.md, "Saving round trips"):
+//! (docs/specification/protocol.md, "Saving round trips"):
 //!
 //! * An Init call, or a call that adds input to a digest, signature or verification, is sent with its operation's next
 //!   call.

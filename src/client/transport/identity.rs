@@ -2,7 +2,7 @@
 //! client's private key, its certificate, and the pinned TLS public keys of the token's hosts.
 //!
 //! What the client knows about its cluster is in lines between the PEM sections, which older releases skip.
-//! docs/internals/file-format.md specifies them.
+//! docs/specification/file-format.md specifies them.
 
 use crate::transport::{dns_cache, tls};
 use base64::Engine;

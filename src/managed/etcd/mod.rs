@@ -1,5 +1,5 @@
 //! Runs this host's etcd as a confined child process, and keeps etcd's members in line with the cluster's.
-//! docs/internals/cluster-design.md explains the rules.
+//! docs/specification/cluster-design.md explains the rules.
 //!
 //! | module | purpose |
 //! |---|---|

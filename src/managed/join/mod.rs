@@ -1,5 +1,5 @@
 //! The join protocol: a new host presents an invitation to the service that issued it, and receives the token's
-//! secrets. docs/internals/join-protocol.md specifies it.
+//! secrets. docs/specification/join-protocol.md specifies it.
 //!
 //! | module | purpose |
 //! |---|---|

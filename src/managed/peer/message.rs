@@ -1,4 +1,4 @@
-//! The messages of the peer protocol (docs/internals/peer-protocol.md). Decoding checks their form and limits, and verifies
+//! The messages of the peer protocol (docs/specification/peer-protocol.md). Decoding checks their form and limits, and verifies
 //! nothing. Fields that a later release has added are ignored.
 
 use crate::report::{Generation, HostReport};

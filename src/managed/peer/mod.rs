@@ -1,4 +1,4 @@
-//! The relay: connects a cluster's hosts to each other, and carries etcd's traffic between them. docs/internals/peer-protocol.md
+//! The relay: connects a cluster's hosts to each other, and carries etcd's traffic between them. docs/specification/peer-protocol.md
 //! specifies the protocol.
 //!
 //! | module | purpose |

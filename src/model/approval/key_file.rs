@@ -1,4 +1,4 @@
-//! An approver's key file: the seed of the private keys, encrypted under a passphrase. docs/internals/file-format.md specifies it.
+//! An approver's key file: the seed of the private keys, encrypted under a passphrase. docs/specification/file-format.md specifies it.
 
 use super::{ApproverKey, ApproverSecret};
 use crate::config::passphrase_spellings;

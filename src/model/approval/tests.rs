@@ -124,7 +124,7 @@ fn approval_holds_for_one_statement_only() {
     }
 }
 
-/// The values were computed from docs/internals/file-format.md, with Python's `hmac` and OpenSSL.
+/// The values were computed from docs/specification/file-format.md, with Python's `hmac` and OpenSSL.
 #[test]
 fn seed_gives_the_specified_keys() {
     let line = "strongroom-approver-251119380d16e9e081e1d7e38a1de4789e2c4482278c5757c49f5cd02ea1f8b7\

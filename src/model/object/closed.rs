@@ -1,4 +1,4 @@
-//! Closed keys: keys that nobody can use until M of N approvers open them (docs/internals/file-format.md, "Closed keys").
+//! Closed keys: keys that nobody can use until M of N approvers open them (docs/specification/file-format.md, "Closed keys").
 //!
 //! ```text
 //! secret values, bound attributes ── AES-GCM under a random key Q ──► CKA_STRONGROOM_CLOSED_VALUE

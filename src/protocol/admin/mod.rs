@@ -7,7 +7,7 @@
 //! versions: an unknown name is reported as an error. A client may pipeline requests, and the service responds in order.
 //!
 //! On a `strongroom/2` connection each response also carries the host's notice, and a host that is not fresh may decline
-//! a request. docs/internals/protocol.md specifies both.
+//! a request. docs/specification/protocol.md specifies both.
 
 pub mod attributes;
 pub mod backup_listing;

@@ -1,4 +1,4 @@
-//! Password verification: PIN formats, counting of failed logins, and lockout. `docs/reference/passwords.md` describes the rules
+//! Password verification: PIN formats, counting of failed logins, and lockout. `docs/specification/passwords.md` describes the rules
 //! for users.
 
 use crate::accounts::administrators::Refusal;

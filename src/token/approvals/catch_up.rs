@@ -31,7 +31,7 @@ fn build_behind_error(reason: impl Display) -> Error {
     Error::TokenWriteProtected.because(format_args!(
         "this host is out of sync with its cluster ({reason}), so it cannot tell whose approval this needs; nothing was \
          changed. Use a host that `strongroom cluster status` shows in sync; if the cluster has lost its majority for \
-         good, follow docs/how-to/recover-cluster.md, which saves the token's files before `strongroom cluster recover`"
+         good, follow docs/guide/cluster.md, which saves the token's files before `strongroom cluster recover`"
     ))
 }
 

@@ -1,4 +1,4 @@
-//! The list of what outlives a restore into an existing token (docs/reference/backups.md, "What a restore does not undo").
+//! The list of what outlives a restore into an existing token (docs/specification/backups.md, "What a restore does not undo").
 //!
 //! Every path captures this state before it changes a record, and reapplies it afterwards, in the same transaction. To
 //! add a kind of restriction, add a row to [`SURVIVORS`]. A mark (`records/marks.rs`) and an owner's restriction on a key

@@ -1,4 +1,4 @@
-//! Selects the attributes that a remote client may receive before its program asks for them (docs/internals/protocol.md,
+//! Selects the attributes that a remote client may receive before its program asks for them (docs/specification/protocol.md,
 //! "Prefetching"). No secret value may leave the service this way, even if the caller is allowed to read it.
 
 use crate::records::object::DecryptedObject;

@@ -5,7 +5,7 @@
 //! The sealing key is derived from a token secret and the client's identity, so a copy is useless to another client.
 //! For a private object it also depends on the user's keys and forced-logout counter.
 //!
-//! A session copy of a token key has no key material, and is sealed with its reference to the original. docs/internals/file-format.md
+//! A session copy of a token key has no key material, and is sealed with its reference to the original. docs/specification/file-format.md
 //! has the formats.
 
 #[cfg(feature = "fuzzing")]

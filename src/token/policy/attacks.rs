@@ -1,5 +1,5 @@
 //! Key-protection rules that block known attacks on the PKCS#11 API, such as wrap-then-decrypt. There is one function
-//! for each point at which rules apply. docs/security/attacks.md lists the published attacks. The switches in
+//! for each point at which rules apply. docs/specification/attacks.md lists the published attacks. The switches in
 //! `[slot.allow]` relax the rules individually.
 //!
 //! These rules ignore who the caller is: the attacker is assumed to have a valid user's password. To add a rule, add a

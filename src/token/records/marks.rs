@@ -114,7 +114,7 @@ mod tests {
     use super::*;
     use strongroom_base::format::hex;
 
-    /// Python computed the ids from docs/internals/file-format.md.
+    /// Python computed the ids from docs/specification/file-format.md.
     #[test]
     fn marks_have_the_documented_ids() {
         let (one, two) = (Id([1; 16]), Id([2; 16]));

@@ -1,4 +1,4 @@
-//! Decides whether this host is fresh or stale, and why (docs/internals/cluster-design.md).
+//! Decides whether this host is fresh or stale, and why (docs/specification/cluster-design.md).
 //!
 //! A host is in sync as of the time at which it began the last read that etcd's majority confirmed, and whose revision
 //! it has applied. It is stale when that time is too long ago, or its lease has been revoked since. Nothing has to work

@@ -260,7 +260,7 @@ impl DividedKey {
         })
     }
 
-    /// Checks what a restore has made of one version (`docs/reference/backups.md`).
+    /// Checks what a restore has made of one version (`docs/specification/backups.md`).
     fn check_restore(&self, before: &Version, scope: Scope) -> CheckResult {
         let invariant = Invariant::RestoreFollowsOwner;
         if !scope.includes(&before.owner) {

@@ -1,4 +1,4 @@
-//! The client side of docs/internals/protocol.md, written from that page. It shares no code with the library, and enforces none of
+//! The client side of docs/specification/protocol.md, written from that page. It shares no code with the library, and enforces none of
 //! the library's rules.
 
 use cryptoki_sys::*;

@@ -1,4 +1,4 @@
-//! The part of the independent reader that opens closed keys with approvers' key files (docs/internals/file-format.md).
+//! The part of the independent reader that opens closed keys with approvers' key files (docs/specification/file-format.md).
 
 use super::reader::{Bytes, Fields, argon2, hkdf, open_gcm, open_hpke};
 use pkcs11_tests::approvers::PASSPHRASE;

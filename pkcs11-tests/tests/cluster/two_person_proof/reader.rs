@@ -1,4 +1,4 @@
-//! An independent reader of token files, backups and etcd's values, written from docs/internals/file-format.md. It shares only the
+//! An independent reader of token files, backups and etcd's values, written from docs/specification/file-format.md. It shares only the
 //! cryptographic primitives with the product, and panics on anything that it cannot decrypt.
 
 use serde_json::Value;

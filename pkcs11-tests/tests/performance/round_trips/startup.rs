@@ -8,7 +8,7 @@ use pkcs11_tests::{PIN, module_path};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// How long the client caches attributes (docs/internals/protocol.md, "Prefetching").
+/// How long the client caches attributes (docs/specification/protocol.md, "Prefetching").
 const CACHE_LIFETIME: Duration = Duration::from_millis(50);
 /// The running time that the ceilings allow for.
 const EXPECTED_RUNNING_TIME: Duration = Duration::from_millis(500);

@@ -1,5 +1,5 @@
 //! Prefetching: the client asks a host for what the program will probably read next, and caches it briefly
-//! (docs/internals/protocol.md, "Prefetching").
+//! (docs/specification/protocol.md, "Prefetching").
 //!
 //! A prefetch is an extension of a request that the program makes anyway, so it never costs a round trip. The cache
 //! holds no secret, and answers no use of a key, and no search but that for an issuer's certificate.

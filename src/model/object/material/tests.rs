@@ -126,7 +126,7 @@ fn token_copy_of_a_session_copy_is_an_independent_key() {
     assert!(stored.has_material() && stored.original().is_none());
 }
 
-/// Hosts of different builds restore each other's sealed copies. Python computed the hash from docs/internals/file-format.md.
+/// Hosts of different builds restore each other's sealed copies. Python computed the hash from docs/specification/file-format.md.
 #[test]
 fn reference_to_an_original_has_the_documented_encoding() {
     let mut key = changed(&token_key(7), &attribute::USAGES.map(|usage| (usage, false)));

@@ -1,4 +1,4 @@
-//! Generates the table of `docs/security/promise.md` from the comments of the modules in `model/flows.rs`.
+//! Generates the table of `docs/specification/promise.md` from the comments of the modules in `model/flows.rs`.
 //!
 //! Part of a test (`#[cfg(test)]`).
 
@@ -23,5 +23,5 @@ fn the_promise_lists_the_flows() {
     let modules = source.lines().filter(|line| line.contains("mod ") && line.ends_with('{'));
     assert_eq!(rows.len(), modules.count(), "each module is a flow");
     let table = "| flow | a hidden key may be | condition | assumption | module |\n|---|---|---|---|---|\n";
-    check_sections("docs/security/promise.md", &[("flows", table.to_owned() + &rows.concat())]);
+    check_sections("docs/specification/promise.md", &[("flows", table.to_owned() + &rows.concat())]);
 }

@@ -161,5 +161,7 @@ fn rules_reference_matches_search_results() {
         attacks.push((*rule, attack_trace));
     }
     let open = open.expect("an officer answers for what unwraps");
-    crate::policy::page::check_file("docs/security/rules.txt", |_| page::render_rules_page(&attacks, &open));
+    crate::policy::page::check_file("docs/specification/rules.txt", |_| {
+        page::render_rules_page(&attacks, &open)
+    });
 }

@@ -1,4 +1,4 @@
-//! Generates `docs/security/rules.txt`, which lists each rule with the attack that the search finds when it is
+//! Generates `docs/specification/rules.txt`, which lists each rule with the attack that the search finds when it is
 //! disabled.
 //!
 //! Part of a test (`#[cfg(test)]`).
@@ -16,7 +16,7 @@ key in all calls. `LongGeneric` is a secret of 96 bytes, which HMAC replaces by 
 const NO_ATTACK_TEXT: &str =
     "No value is revealed. The first key's owner wants it to leave under trusted keys only.";
 
-/// Renders `docs/security/rules.txt`. `trusted_unwrap_attack` is the attack that becomes possible if an officer trusts
+/// Renders `docs/specification/rules.txt`. `trusted_unwrap_attack` is the attack that becomes possible if an officer trusts
 /// a key that can also unwrap.
 pub(crate) fn render_rules_page(attacks: &[(Rule, Option<String>)], trusted_unwrap_attack: &str) -> String {
     let mut text = INTRODUCTION.to_owned();

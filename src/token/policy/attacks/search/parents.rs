@@ -242,7 +242,7 @@ fn each_constraint_of_a_parent_prevents_an_attack() {
     }
 }
 
-/// `docs/security/key-rules.md` says so. The attack under `keys_as_data` needs a cipher's mathematics, which the search lacks.
+/// `docs/specification/key-rules.md` says so. The attack under `keys_as_data` needs a cipher's mathematics, which the search lacks.
 #[test]
 #[ignore = "a search for each switch: ci/test slow-unit"]
 fn only_joined_keys_reveals_a_key_without_exits() {
