@@ -13,6 +13,7 @@ const STUBS: &str = r#"
     for script in $(cd "$0/.." && echo examples/*/run pkcs11-tests/{operations/*/{run,rules},released/*/check}); do
         stub "$script" true
     done
+    stub ci/packaging/test-etcd true
     stub pkcs11-tests/clients/kubernetes/api-server true
     stub pkcs11-tests/clients/newer-debian true
     for script in $(cd "$0/.." && echo pkcs11-tests/clients/*/run); do
