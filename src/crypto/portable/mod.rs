@@ -1,5 +1,5 @@
 //! The RustCrypto backend, for the build without AWS-LC and for the differential tests against AWS-LC. Its RSA
-//! private-key operations have a timing side channel (RUSTSEC-2023-0071), and must not be exposed to a network.
+//! private-key operations have not been tested for timing side channels, and must not be exposed to a network.
 //! docs/specification/decisions.md explains why it is included anyway.
 
 pub mod aes;
