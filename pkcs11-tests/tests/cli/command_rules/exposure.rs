@@ -164,9 +164,11 @@ fn trust_warns_unless_the_officer_sees_that_the_key_is_fit() {
             assert!(text.contains(&id) && text.contains(risk) && text.contains(command), "{text}");
         }
         assert_eq!(sandbox.json(&format!("key info {key}"))["fit_to_be_trusted"], false);
+        // The officer cannot read the former value of a key that only its owner can see.
+        let notice = if key == "kek" { "" } else { "strongroom: Changed trusted from true to false.\n" };
         assert_eq!(
             warnings_of(&sandbox, &format!("key set-attribute {id} --name trusted --value false")),
-            "strongroom: Changed trusted from true to false.\n"
+            notice
         );
         assert!(!doctor_on_keys(&sandbox).contains(&id));
     }
