@@ -26,10 +26,9 @@ use strongroom_model::object::{Value, validity};
 use strongroom_model::token::Handle;
 use strongroom_operations::key::find::{find_key_to_give_up, find_private_or_secret};
 use strongroom_operations::key::names::argument;
-use strongroom_operations::key::state::warn_of_remaining_limit;
 use strongroom_operations::key::state::{
-    KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now, format_date, read_attribute,
-    read_text_attribute,
+    KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now, format_date, read_text_attribute,
+    warn_of_limit_in_state, warn_of_remaining_limit,
 };
 
 #[derive(clap::Subcommand)]
@@ -252,6 +251,16 @@ fn public_keys_of(session: &Session, keys: &[Handle]) -> Result<Vec<Handle>, Fai
     Ok(public_keys)
 }
 
+/// Formats the start and end date among the values of [`STATE_ATTRIBUTES`]. A date that is not set gives an empty text.
+fn format_validity(state: &[Result<Value, Error>]) -> [String; 2] {
+    [CKA_START_DATE, CKA_END_DATE].map(|wanted| {
+        match STATE_ATTRIBUTES.iter().zip(state).find(|(kind, _)| **kind == wanted) {
+            Some((_, Ok(Value::Date(Some(date))))) => format_date(date),
+            _ => String::new(),
+        }
+    })
+}
+
 fn set_validity(
     session: &Session,
     key: &str,
@@ -262,14 +271,7 @@ fn set_validity(
     let found = find_private_or_secret(session, key)?;
     let selected = only.select(session, key, found)?;
     let public_keys = if with_public { public_keys_of(session, &selected.keys)? } else { Vec::new() };
-    let date = |kind| -> Result<String, Failure> {
-        Ok(if let Value::Date(Some(date)) = read_attribute(session, found, kind)? {
-            format_date(&date)
-        } else {
-            String::new()
-        })
-    };
-    let before = [date(CKA_START_DATE)?, date(CKA_END_DATE)?];
+    let [former_from, former_until] = format_validity(&session.attributes(found, STATE_ATTRIBUTES)?);
     let changes: Vec<_> = dates.iter().map(|(kind, date)| (*kind, Value::Date(date.0))).collect();
     selected.change(session, KeyChange::Modify(changes.clone())).map_err(|error| {
         error.explain(|code| {
@@ -303,10 +305,11 @@ fn set_validity(
         OtherHalves::find(session, &selected.keys, &selected.class, |_| true)
             .report(" --with-public includes public keys.");
     }
-    let (from, until) = (date(CKA_START_DATE)?, date(CKA_END_DATE)?);
-    note_change("the start date", &before[0], &from);
-    note_change("the end date", &before[1], &until);
-    warn_of_remaining_limit(session, found, key);
+    let state = session.attributes(found, STATE_ATTRIBUTES)?;
+    let [from, until] = format_validity(&state);
+    note_change("the start date", &former_from, &from);
+    note_change("the end date", &former_until, &until);
+    warn_of_limit_in_state(&state, key);
     let sentence = match (&*from, &*until) {
         ("", "") => format!("{key} has no start or end date."),
         (from, "") => format!("{key} may be used from {from} on."),

@@ -34,7 +34,12 @@ pub fn format_suspension_advice(key: &str) -> Hint {
 /// Warns if the key's state limits its use. It follows a command that has lifted another limit, and returns whether it warned.
 pub fn warn_of_remaining_limit(session: &Session, key: Handle, name: &str) -> bool {
     let values = session.attributes(key, STATE_ATTRIBUTES).unwrap_or_default();
-    let limit = match compute_key_state(&values, date_days_from_now(0)) {
+    warn_of_limit_in_state(&values, name)
+}
+
+/// Like [`warn_of_remaining_limit`], for a caller that has read the values of [`STATE_ATTRIBUTES`].
+pub fn warn_of_limit_in_state(values: &[Result<Value, Error>], name: &str) -> bool {
+    let limit = match compute_key_state(values, date_days_from_now(0)) {
         KeyState::InUse | KeyState::Pending => return false,
         KeyState::Suspended => "is suspended, so nobody can use it",
         KeyState::NotYetValid => "has not reached its start date, so nobody can use it yet",
