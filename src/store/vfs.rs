@@ -14,7 +14,6 @@
 #![allow(unsafe_code)]
 
 mod descriptors;
-mod frame_buffer;
 mod frames;
 mod marker_locks;
 mod shared_wal;
