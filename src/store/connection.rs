@@ -75,7 +75,7 @@ pub(crate) fn sql_error(error: rusqlite::Error) -> Error {
         }
         None if is_unexpected_value(&error) => Error::DeviceError.with_cause(Cause::DamagedFile),
         // This error means that there is no disk space for the WAL index.
-        _ if error.sqlite_error().is_some_and(|e| e.extended_code == SQLITE_IOERR_SHMSIZE) => {
+        _ if error.sqlite_error().is_some_and(|e| e.extended_code.get() == SQLITE_IOERR_SHMSIZE) => {
             Error::DeviceMemory
         }
         _ => Error::DeviceError,
@@ -99,7 +99,7 @@ pub(crate) fn is_wal_unavailable(error: &rusqlite::Error) -> bool {
     const WAL_INDEX_ERRORS: [i32; 3] = [SQLITE_IOERR_SHMSIZE, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMMAP];
     let code = error.sqlite_error_code();
     matches!(code, Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::DiskFull))
-        || error.sqlite_error().is_some_and(|error| WAL_INDEX_ERRORS.contains(&error.extended_code))
+        || error.sqlite_error().is_some_and(|error| WAL_INDEX_ERRORS.contains(&error.extended_code.get()))
 }
 
 /// Why a connection was not opened. A conflict has not been reported yet, because the caller may get around it.

@@ -14,6 +14,7 @@
 #![allow(unsafe_code)]
 
 mod descriptors;
+mod frame_buffer;
 mod frames;
 mod marker_locks;
 mod shared_wal;

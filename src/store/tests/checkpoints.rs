@@ -34,3 +34,19 @@ fn syncing_the_wal_commits_a_frame() {
     connection::sync_wal(&connection).unwrap();
     assert_ne!(wal_length(&config), 0);
 }
+
+/// Nothing syncs or reads the WAL after such a commit, so whatever is still buffered would be lost with the process.
+#[test]
+fn a_commit_without_a_sync_is_whole_in_the_wal_file() {
+    const WAL_HEADER_LENGTH: usize = 32;
+    const FRAME_LENGTH: usize = 24 + 4096;
+    let (_directory, config, store) = create_test_store();
+    let writer = store.connector.writer().unwrap();
+    connection::set_synchronous(&writer, false).unwrap();
+    writer.execute_batch("CREATE TABLE large AS SELECT zeroblob(20000)").unwrap();
+    let wal = std::fs::read(reader::sidecar_path(&config.path, reader::WAL_SUFFIX)).unwrap();
+    let (frames, rest) = wal[WAL_HEADER_LENGTH..].as_chunks::<FRAME_LENGTH>();
+    assert!(frames.len() > 5 && rest.is_empty(), "{} bytes", wal.len());
+    let ends_commit = frames.last().unwrap()[4..8] != [0; 4];
+    assert!(ends_commit);
+}
