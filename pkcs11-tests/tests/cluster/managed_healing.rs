@@ -39,6 +39,10 @@ fn last_host_serves_and_names_one_command_after_its_witness_has_died(cluster: &m
     let images = cluster.copy_disks_together(&[A]);
     cluster.hosts[C].kill();
     cluster.start_reverted(A, &images[0]);
+    // The service samples its state, and so would log no refusal that the witness's death ends at once.
+    wait_until("the host refuses clients", || {
+        cluster.hosts[A].log().contains("the host refuses remote clients")
+    });
     cluster.hosts[B].kill();
     wait_until("the host has noticed, and no longer refuses clients", || {
         let log = cluster.hosts[A].log();
