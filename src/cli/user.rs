@@ -199,17 +199,20 @@ impl PasswordChange {
             "only the reset policy \"destroys\" removes a crypto user's objects",
         );
         let officer = context.authorize::<SetPassword>(lacks_file)?;
-        self.with_new_password(context, &officer, name, |context, password| {
+        let current = officer.password.clone().filter(|_| officer.user.name == name);
+        self.with_new_password(context, &officer, name, current, |context, password| {
             context.administer(SetPassword { user: name.to_owned(), password, destroy_objects, end_logins })
         })
     }
 
-    /// Reads or generates the new password of the user `name`, and passes it to `change`.
+    /// Reads or generates the new password of the user `name`, and passes it to `change`. `current` is that user's
+    /// credential so far, if the command knows it.
     fn with_new_password(
         &self,
         context: &mut Context,
         login: &LoggedIn,
         name: &str,
+        current: Option<Secret>,
         change: impl FnOnce(&mut Context, Secret) -> CommandResult,
     ) -> CommandResult {
         let is_own = login.user.name == name;
@@ -220,8 +223,7 @@ impl PasswordChange {
                 return Err(failure!("There is no user {name}; nothing was changed.")
                     .hint("run `strongroom user list` to see the users."));
             }
-            let current =
-                login.password.as_ref().filter(|_| is_own).map(|current| Credential::parse(current).password);
+            let current = current.as_ref().map(|current| Credential::parse(current).password);
             // A PIN of the drop-in never names a user.
             let prefix =
                 if context.options.softhsm2_token.is_some() { String::new() } else { format!("{name}:") };
@@ -248,7 +250,7 @@ impl PasswordChange {
         if !end_logins && prompt::is_interactive() {
             confirm_logout(name, context.administer(PreviewChangePassword {})?)?;
         }
-        self.with_new_password(context, &login, name, |context, password| {
+        self.with_new_password(context, &login, name, Some(current.clone()), |context, password| {
             let output =
                 context.administer(ChangePassword { current, password: password.clone(), end_logins });
             // Even a failure may leave the password changed, so the session must not repeat its login at another host.

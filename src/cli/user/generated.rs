@@ -77,15 +77,16 @@ impl PasswordFile<'_> {
                 failure!("{name} is not a regular file; nothing was changed.").hint("specify another file.")
             );
         }
-        let is_of_user = |line: Vec<u8>| {
-            let is_named = line.starts_with(format!("{user}:").as_bytes()) && !line.contains(&b'\n');
-            line.is_empty() || is_named || current == Some(&line)
+        // The user's name proves nothing, because another token may have a user of that name.
+        let is_current = |line: Vec<u8>| {
+            let without_name = line.strip_prefix(format!("{user}:").as_bytes());
+            line.is_empty() || current.is_some_and(|current| line == current || without_name == Some(current))
         };
-        if file.exists() && !read_small(file).map(parse_password_file).is_ok_and(is_of_user) {
+        if file.exists() && !read_small(file).map(parse_password_file).is_ok_and(is_current) {
             return Err(failure!(
-                "{name} holds something other than a password of {user}; nothing was changed."
+                "{name} holds something other than the password with which {user} has logged in; nothing was changed."
             )
-            .hint("specify another file, or empty that one."));
+            .hint("specify another file, or rename that one."));
         }
         Ok(())
     }

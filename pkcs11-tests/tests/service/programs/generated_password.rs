@@ -50,6 +50,21 @@ fn the_file_also_sets_the_password_of_its_user_on_another_token() {
     assert!(run(&second, "--user app key list --password-file"));
 }
 
+#[test]
+fn the_only_password_of_another_token_is_not_replaced() {
+    let [(directory, first), (_other, second)] = [(); 2].map(|()| cheap_config());
+    let file = directory.path().join("pin");
+    for config in [&first, &second] {
+        run_for_json(config, &["init"]);
+    }
+    generate(&first, "user change-password", &file).expect_success();
+    let of_first = fs::read(&file).unwrap();
+    for command in ["user change-password", "user set-password user"] {
+        assert_contains(&generate(&second, command, &file).expect_failure(), "rename that one");
+    }
+    assert_eq!(fs::read(&file).unwrap(), of_first);
+}
+
 /// A login's peak memory shows the cost of its hash.
 #[test]
 fn only_a_crypto_users_generated_password_is_cheap() {
@@ -104,9 +119,9 @@ fn no_failure_loses_a_password() {
     );
     assert!(!path("ap.new").exists());
     for (file, cause) in [
-        (path("lines"), "something other than a password of user"),
-        (path("app"), "something other than a password of user"),
-        (path("left.new"), "something other than a password of user"),
+        (path("lines"), "something other than the password"),
+        (path("app"), "something other than the password"),
+        (path("left.new"), "something other than the password"),
         (path("token.db"), "was not overwritten"),
         (path("missing/pin"), "directory does not exist"),
         (path("left"), "remains from an earlier attempt"),
