@@ -71,7 +71,7 @@ pub fn build_write_error(path: &Path, error: &io::Error) -> Failure {
             failure!("{name} already exists, as a device or a pipe.").hint("specify a new file with --out.")
         }
         ErrorKind::AlreadyExists => failure!("{name} already exists, and was not overwritten.")
-            .hint("specify another file with --out, or remove the existing file first."),
+            .hint("specify another file with --out, or rename the existing file."),
         ErrorKind::NotFound => failure!("{name} cannot be written: its directory does not exist.")
             .hint("create the directory, or specify another file."),
         ErrorKind::Other => failure!("{name}: {error}.").hint("specify another file."),

@@ -72,7 +72,8 @@ pub(crate) fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, 
         text.parse().map_err(|error| {
             let text = if text.contains("secret") { "A private key" } else { text };
             usage!("{text} is not a recovery public key, or is mistyped.").caused_by(error).hint(
-                "run `strongroom backup recovery-key generate` to create a recovery key and print its public key.",
+                "give the line that `strongroom backup recovery-key generate` has printed, and not a file's name. If that line \
+                 is in recovery.pub, write --recipient \"$(cat recovery.pub)\".",
             )
         })
     };

@@ -198,3 +198,10 @@ fn the_rotation_of_a_key_with_a_former_approver_advises_new_approvers() {
     assert_contains(&run.stderr, "strongroom key set-approvers");
     check("strongroom key share site so", false, "only crypto users");
 }
+
+#[test]
+fn no_hint_leads_to_the_removal_of_a_recovery_key() {
+    check("strongroom backup create --recipient recovery.pub --out new", false, "$(cat recovery.pub)");
+    let generate = "strongroom backup recovery-key generate --out new.key";
+    check(&format!("{generate}; {generate}"), false, "or rename the existing file");
+}
