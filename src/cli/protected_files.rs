@@ -9,18 +9,27 @@ use strongroom_files::output::{
 };
 use strongroom_files::system::real_path;
 use strongroom_model::config::Config;
+use strongroom_model::secret_file;
 
 /// The arguments of `crypto` whose file a result may replace, if that file can be made from the result again.
 const DATA_ARGUMENTS: [&str; 4] = ["file", "--data-path", "--digests", "--files-from"];
 
 /// Rejects an output path that is an input of the command, the configuration file, or a token, seal key or client key
-/// file of any slot. With `replaces_data`, it may be the input that the result can restore.
+/// file of any slot. With `replaces_data`, it may be the input that the result can restore. Otherwise public
+/// `contents` replace no secret in one of Strongroom's formats either.
 pub(crate) fn reject_protected_output_path(
     context: &mut Context,
     path: &Path,
+    contents: FileSensitivity,
     replaces_data: bool,
 ) -> Result<(), Failure> {
     reject_protected_file(context, path)?;
+    if matches!(contents, FileSensitivity::Public)
+        && !replaces_data
+        && let Some(what) = secret_file::recognize(path)
+    {
+        return Err(build_protected_file_error(path, what));
+    }
     let named = context.line.input_files(if replaces_data { &DATA_ARGUMENTS } else { &[] });
     let inputs = named.chain((!replaces_data).then_some(Path::new("/dev/stdin")));
     if is_among(path, inputs) { Err(build_lost_input_error(path)) } else { Ok(()) }
@@ -29,12 +38,13 @@ pub(crate) fn reject_protected_output_path(
 /// Like [`reject_protected_output_path`], but an input of the command may be replaced.
 pub(crate) fn reject_protected_file(context: &mut Context, path: &Path) -> Result<(), Failure> {
     match list_protected_files(context, path)?.into_iter().find(|(file, _)| is_same_file(path, file)) {
-        Some((_, what)) => {
-            Err(failure!("{} is {what}, and was not overwritten.", path.display())
-                .hint("specify another file."))
-        }
+        Some((_, what)) => Err(build_protected_file_error(path, &what)),
         None => Ok(()),
     }
+}
+
+fn build_protected_file_error(path: &Path, what: &str) -> Failure {
+    failure!("{} is {what}, and was not overwritten.", path.display()).hint("specify another file.")
 }
 
 pub(crate) fn build_lost_input_error(path: &Path) -> Failure {
@@ -94,11 +104,11 @@ pub(crate) fn open_output(
     replaces_data: bool,
 ) -> Result<PendingFile, Failure> {
     if is_standard_stream(path) {
-        reject_protected_output_path(context, Path::new("/dev/stdout"), false)?;
+        reject_protected_output_path(context, Path::new("/dev/stdout"), contents, false)?;
         context.omits_report = true;
         return PendingFile::standard_output().map_err(|error| build_write_error(path, &error));
     }
-    reject_protected_output_path(context, path, replaces_data)?;
+    reject_protected_output_path(context, path, contents, replaces_data)?;
     // In a pipe, `--json` still prints its object, after the result.
     context.omits_report = is_standard_output(path) && (path.is_file() || !context.options.json);
     PendingFile::with_contents(path, contents, replaces_data).map_err(|error| build_write_error(path, &error))

@@ -35,6 +35,7 @@ mod purpose;
 pub mod recipe;
 pub mod rotation;
 pub mod second_factor;
+pub mod secret_file;
 pub mod token;
 mod wire;
 pub mod x509;

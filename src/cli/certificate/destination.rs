@@ -35,7 +35,9 @@ impl DocumentOutput {
     /// Fails if the output file exists and `--force` is not set. Call this before signing, so that a certificate is not
     /// issued and then lost.
     pub(crate) fn check_can_write(&self, context: &mut Context) -> Result<(), Failure> {
-        self.file().iter().try_for_each(|path| reject_protected_output_path(context, path, false))?;
+        self.file().iter().try_for_each(|path| {
+            reject_protected_output_path(context, path, FileSensitivity::Public, false)
+        })?;
         match self.file() {
             Some(path) if !self.force && path.is_file() => {
                 Err(failure!("{} already exists, and was not overwritten.", path.display())

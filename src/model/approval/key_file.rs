@@ -10,7 +10,7 @@ use strongroom_base::pasted::JoinedWords;
 use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::{Secret, argon2id, random};
 
-const HEADER_PREFIX: &str = "strongroom approver key ";
+pub(crate) const HEADER_PREFIX: &str = "strongroom approver key ";
 const VERSION: &str = "1";
 const TAG_LENGTH: usize = 16;
 /// Each file has a random salt, and so a key that encrypts only once.

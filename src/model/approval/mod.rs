@@ -20,6 +20,7 @@ pub use audit::{
     APPROVALS_DETAIL, STATEMENT_DETAIL, abridge_audit_detail, audit_details, verify_audit_details,
 };
 pub use key::{Approval, Approver, ApproverKey, ApproverSecret, Fingerprint};
+pub(crate) use key_file::HEADER_PREFIX as APPROVER_KEY_PREFIX;
 pub use key_file::{ApproverKeyFile, PassphraseCost};
 pub use ssh::SSH_NAMESPACE;
 pub use statement::{DEFAULT_LIFETIME, MAX_STATEMENT_LENGTH, Statement};

@@ -20,7 +20,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::path::file_error;
 use strongroom_crypto::hash::{Hash, HashContext};
 
-const BACKUP_FILE_MAGIC: &[u8] = b"strongroom backup ";
+pub(crate) const BACKUP_FILE_MAGIC: &[u8] = b"strongroom backup ";
 /// The length of the format version, with the newline after it.
 const VERSION_LENGTH: usize = 2;
 const MAX_HEADER_LENGTH: usize = 1 << 20;

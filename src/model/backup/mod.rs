@@ -11,10 +11,12 @@ pub use folder::{
     is_future_dated, list_backup_files, list_backups,
 };
 pub use gaps::{BackupGaps, LostRecord};
+pub(crate) use header::BACKUP_FILE_MAGIC;
 pub use header::{
     BACKUP_EXTENSION, BackupFile, BackupFormat, BackupHeader, EncryptedStream, build_damaged_file_error,
     format_timestamp, parse_id,
 };
+pub(crate) use recipients::PRIVATE_KEY_PREFIX as RECOVERY_SECRET_PREFIX;
 pub use recipients::{
     BackupSecret, MAX_RECIPIENTS, MIN_PASSPHRASE_LENGTH, Recipient, RecipientSlot, RecoveryKey,
     build_too_many_recipients_error, generate_recovery_key,

@@ -14,7 +14,7 @@ use strongroom_crypto::{Hash, Secret, hpke};
 use zeroize::{Zeroize, Zeroizing};
 
 const PUBLIC_KEY_PREFIX: &str = "strongroom-recovery-";
-const PRIVATE_KEY_PREFIX: &str = "strongroom-recovery-secret-";
+pub(crate) const PRIVATE_KEY_PREFIX: &str = "strongroom-recovery-secret-";
 /// Length in bytes of the checksum appended to an encoded key. It catches typos: a backup for a mistyped key could
 /// never be decrypted.
 const KEY_CHECKSUM_LENGTH: usize = 4;

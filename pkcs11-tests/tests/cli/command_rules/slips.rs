@@ -205,3 +205,35 @@ fn no_hint_leads_to_the_removal_of_a_recovery_key() {
     let generate = "strongroom backup recovery-key generate --out new.key";
     check(&format!("{generate}; {generate}"), false, "or rename the existing file");
 }
+
+#[test]
+fn a_signature_replaces_no_secret_that_the_command_has_written() {
+    let secrets = [
+        ("a recovery key", "backup recovery-key generate --out secret"),
+        ("a backup", "backup create --out secret --passphrase-file user.pw"),
+        (
+            "an approver's key",
+            "approver keygen secret --approver-passphrase-file user.pw --memory-kib 8192 --passes 1",
+        ),
+        (
+            "a generated password",
+            "user create job; strongroom --user job user change-password --generate secret",
+        ),
+    ];
+    for (what, command) in secrets {
+        let sandbox = fixture().copy();
+        sandbox.output(&format!("echo a-long-passphrase >user.pw; strongroom {command}; cp secret before"));
+        for command in
+            ["crypto sign site data", "crypto encrypt rsa --data a", "certificate self-sign site --force"]
+        {
+            let refused = sandbox.run(&format!("strongroom {command} --out secret"));
+            assert_contains(&refused.stderr, &format!("secret is {what}, and was not overwritten"));
+        }
+        sandbox.output("cmp secret before");
+    }
+    // It may still be encrypted in place, and decrypted again and again.
+    fixture().copy().output(
+        "strongroom backup recovery-key generate --out secret; cp secret before; strongroom key create k --type AES-256
+        strongroom crypto encrypt k secret --out secret; strongroom crypto decrypt k secret --out before",
+    );
+}
