@@ -12,6 +12,7 @@ use crate::parameters::Parameters;
 use batch::ListOptions;
 #[cfg(feature = "fuzzing")]
 pub(crate) use batch::fuzzing;
+use cryptoki_sys::{CKK_RSA, CKO_PRIVATE_KEY};
 use key_choice::KeyChoice;
 use serde_json::{Value as Json, json};
 use std::path::PathBuf;
@@ -32,6 +33,7 @@ use strongroom_operations::crypto::input::InputSource;
 use strongroom_operations::crypto::signature::{self, SignatureFormat};
 use strongroom_operations::crypto::task::{self, CryptoTask, KeyUser, append_to_buffer};
 use strongroom_operations::crypto::{base64_text, versions};
+use strongroom_operations::key::find::find_paired_key;
 use strongroom_operations::key::names::argument;
 use strongroom_operations::parameters::find_mechanism;
 
@@ -168,6 +170,16 @@ impl OperationOptions {
         let mechanism = usage.0.mechanism;
         let task = self.prepare_task(context, Purpose::Encrypt, usage, self.data.open()?)?;
         let mut sink = OutputSink::new(self, FileSensitivity::Public, true, context)?;
+        if sink.replaces_input
+            && task.profile.key_type == CKK_RSA
+            && find_paired_key(&task.session, task.key, CKO_PRIVATE_KEY)?.is_none()
+        {
+            queue_notice(
+                "Warning: the ciphertext replaces the input, and you have no private key that decrypts it. If that key \
+                 was deleted, restore it from a backup."
+                    .into(),
+            );
+        }
         task.run(context, &mut |part| sink.write(part))?;
         sink.finish("ciphertext", self.build_json_fields(mechanism, "ciphertext"), "")
     }

@@ -96,6 +96,7 @@ pub(crate) struct OutputSink<'a> {
     as_json: bool,
     /// Whether a non-empty file is being overwritten.
     overwrites_file: bool,
+    pub(super) replaces_input: bool,
     pub(super) length: u64,
 }
 
@@ -109,10 +110,8 @@ impl<'a> OutputSink<'a> {
     ) -> Result<OutputSink<'a>, Failure> {
         let out = work.out.as_deref();
         let as_json = context.options.json;
-        let open = |path| {
-            open_output(context, path, contents, is_reversible && work.data.reads(path))
-                .map(|draft| (path, draft))
-        };
+        let replaces_input = is_reversible && out.is_some_and(|path| work.data.reads(path));
+        let open = |path| open_output(context, path, contents, replaces_input).map(|draft| (path, draft));
         // Print public results (signatures and ciphertexts) in base64, and secret results (plaintexts) as raw bytes.
         let as_text = matches!(contents, FileSensitivity::Public);
         // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.
@@ -123,7 +122,15 @@ impl<'a> OutputSink<'a> {
                 "Warning: the object of --json follows the result. For a pipe, omit --out or --json.".into(),
             );
         }
-        Ok(OutputSink { file, buffer: Vec::new(), as_text, as_json, overwrites_file, length: 0 })
+        Ok(OutputSink {
+            file,
+            buffer: Vec::new(),
+            as_text,
+            as_json,
+            overwrites_file,
+            replaces_input,
+            length: 0,
+        })
     }
 
     pub(crate) fn write(&mut self, part: &[u8]) -> Result<(), Failure> {

@@ -88,7 +88,7 @@ pub(crate) enum LifecycleCommand {
     Delete {
         /// The key's label or its id.
         key: String,
-        /// Also delete the matching public keys that you own. Otherwise they can still verify signatures.
+        /// Also delete the matching public keys that you own. Otherwise they still verify, and encrypt what nobody can decrypt.
         #[arg(long)]
         with_public: bool,
         /// The class of the key [default: private or secret]. Use public for a public key without a private key.
@@ -403,7 +403,7 @@ fn delete_key(
         .map_err(|error| explain_key_change_error(session, selected.keys[0], error, key))?;
     queue_notice(format!("Deleted IDs, which `backup restore --only-key` takes: {}.", ids.join(", ")));
     trust_warnings.into_iter().filter(|_| yes).for_each(queue_notice);
-    halves.report("");
+    halves.report(" A public key still verifies and encrypts.");
     let public = match public_keys.len() {
         0 => String::new(),
         1 => ", and its public key".to_owned(),

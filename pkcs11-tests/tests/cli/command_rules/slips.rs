@@ -237,3 +237,12 @@ fn a_signature_replaces_no_secret_that_the_command_has_written() {
         strongroom crypto encrypt k secret --out secret; strongroom crypto decrypt k secret --out before",
     );
 }
+
+#[test]
+fn encryption_in_place_for_a_deleted_key_is_not_silent() {
+    let encrypt = "echo text >file; strongroom crypto encrypt rsa file --out file";
+    assert_eq!(fixture().copy().run(encrypt).stderr, "");
+    for message in ["still verifies and encrypts", "no private key that decrypts it"] {
+        check(&format!("strongroom key delete rsa --yes; {encrypt}"), true, message);
+    }
+}
