@@ -28,13 +28,16 @@ impl Execute<PreviewSetPassword> for Host<'_> {
 impl Execute<SetPassword> for Host<'_> {
     fn execute(&mut self, request: SetPassword) -> CommandResult {
         let SetPassword { user: name, password, destroy_objects, end_logins } = request;
-        check_destruction(self, &name, destroy_objects)?;
+        let destroys = check_destruction(self, &name, destroy_objects)?;
         let had_second_factor = self.token.user(&name)?.is_some_and(|user| user.second_factor.is_some());
         let ended =
             self.token.reset_password(self.access(), &name, &password, end_logins).map_err(|error| {
                 self.map_change_error(error, &format!("The password of {name} was not changed"))
             })?;
         let mut sentence = format!("{name} has a new password and is not locked.");
+        if destroys {
+            sentence += " All of the user's private objects were destroyed.";
+        }
         if had_second_factor {
             sentence += " The second factor was removed.";
         }
