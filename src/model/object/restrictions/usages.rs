@@ -5,7 +5,8 @@
 //! could do. Two sites might each remove one data usage, and so together make a key that seems only ever to have wrapped.
 //!
 //! A usage belongs to one version. If that is the key's only current version, a second statement binds the later versions too,
-//! because another site may rotate the key without knowing of the change.
+//! because another site may rotate the key without knowing of the change. It also binds those with the same number, one of which
+//! becomes active if both sites have rotated the key.
 
 use super::{RawId, RestrictionStatement, RestrictionTarget, Restrictions, StatementAuthor, WILDCARD_ID};
 use crate::object::attribute::USAGES;
@@ -29,7 +30,7 @@ impl RestrictionStatement {
     }
 
     fn binds_number(&self, number: u64) -> bool {
-        self.origin().is_none_or(|origin| number > origin.number)
+        self.origin().is_none_or(|origin| number >= origin.number)
     }
 }
 
@@ -50,12 +51,10 @@ impl Restrictions {
             self.add_statement(writer, own, &[0], Vec::new());
             if is_only_current {
                 let origin = [&number.to_be_bytes()[..], &id].concat();
-                self.add_statement(
-                    writer,
-                    RestrictionTarget { version: WILDCARD_ID, ..own },
-                    &origin,
-                    Vec::new(),
-                );
+                // Those that are known here are retired, and keep their usages like any other retired version.
+                let twins = self.listed_versions().filter(|one| one.number == number && one.id != id);
+                let twins = twins.map(|twin| twin.id).collect();
+                self.add_statement(writer, RestrictionTarget { version: WILDCARD_ID, ..own }, &origin, twins);
             }
         }
         // Only a change that was checked against the mask may lift it.

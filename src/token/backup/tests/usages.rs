@@ -95,6 +95,34 @@ fn a_version_that_another_site_has_made_loses_the_usage_until_its_owner_turns_it
 }
 
 #[test]
+fn the_usage_ends_at_both_sites_whichever_of_their_rotations_wins() {
+    let fixture = BackupFixture::new();
+    let here = Site::with_key(&fixture, make_aes_key("k", true));
+    let (_directory, config) = create_empty_host();
+    let there = here.clone_into(config);
+    let [_, theirs] =
+        [&here, &there].map(|site| site.token.rotate_routinely(site.access(), site.key("k")).unwrap().key);
+    here.set("k", CKA_DECRYPT, false).unwrap();
+    here.replicate_to(&there).unwrap();
+    assert!(!there.can(theirs, CKA_DECRYPT) && !there.can(there.key("k"), CKA_DECRYPT));
+    assert!(there.can(there.key("k.v1"), CKA_DECRYPT));
+}
+
+#[test]
+fn a_retired_version_of_the_same_number_keeps_the_usage() {
+    let fixture = BackupFixture::new();
+    let here = Site::with_key(&fixture, make_aes_key("k", true));
+    let (_directory, config) = create_empty_host();
+    let there = here.clone_into(config);
+    for site in [&here, &there] {
+        site.token.rotate_routinely(site.access(), site.key("k")).unwrap();
+    }
+    there.replicate_to(&here).unwrap();
+    here.set("k", CKA_DECRYPT, false).unwrap();
+    assert!(!here.can(here.key("k"), CKA_DECRYPT) && here.can(here.key("k.v2"), CKA_DECRYPT));
+}
+
+#[test]
 fn a_usage_of_one_version_is_not_taken_from_the_others_that_exist() {
     let fixture = BackupFixture::new();
     let site = Site::with_key(&fixture, make_aes_key("k", true));
