@@ -142,7 +142,7 @@ pub(crate) fn key(
         all.filter(|(_, result)| **result == wanted).map(|(label, _)| label).collect::<Vec<_>>()
     };
     let (done, same) = (of(ImportOutcome::Imported), of(ImportOutcome::Unchanged));
-    let kept = [of(ImportOutcome::LocalIsNewer), of(ImportOutcome::Destroyed)].concat();
+    let (kept, destroyed) = (of(ImportOutcome::LocalIsNewer), of(ImportOutcome::Destroyed));
     let now = join_names_with_verb(&done, ["is", "are"]) + " there now";
     let before = join_names_with_verb(&same, ["was", "were"]) + " there already";
     let mut lines = match (done.is_empty(), same.is_empty()) {
@@ -156,6 +156,10 @@ pub(crate) fn key(
         let changed = join_names_with_verb(&kept, ["was changed", "were changed"]);
         lines.push(format!("{changed} more recently at the clone, and not overwritten."));
     }
+    if !destroyed.is_empty() {
+        let was = join_names_with_verb(&destroyed, ["was", "were"]);
+        lines.push(format!("{was} destroyed at the clone, and not copied."));
+    }
     if !restricted.is_empty() {
         let has = join_names_with_verb(&restricted, ["has", "have"]);
         lines.push(format!(
@@ -163,8 +167,8 @@ pub(crate) fn key(
         ));
     }
     let data = json!({
-        "key": key, "replicated": done.len(), "same": same.len(), "newer": kept.len(), "versions": labels,
-        "restricted": restricted.len(),
+        "key": key, "replicated": done.len(), "same": same.len(), "newer": kept.len() + destroyed.len(),
+        "versions": labels, "restricted": restricted.len(),
     });
     let output = Output::message(lines.join("\n"), data);
     let related_objects = match related_objects {

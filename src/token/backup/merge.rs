@@ -17,6 +17,7 @@ use super::survivors::{RestoreInputs, RestorePath};
 use super::two_person;
 use crate::audit::hash_line;
 use crate::backup::restore::BackupInput;
+use crate::objects::restrictions::SeriesIndex;
 use crate::objects::{closed, restrictions};
 use crate::policy::Operation;
 use crate::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
@@ -27,7 +28,7 @@ use crate::records::user::ReadUsers;
 use crate::rights::{RegainedRight, audit_with_rights};
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
@@ -53,6 +54,10 @@ struct MergePlan<'a> {
     selected: HashMap<Id, [u8; 32]>,
     /// The selected records that are tombstones.
     deletions: BTreeSet<Id>,
+    /// All tombstones in the backup.
+    known_deletions: BTreeSet<Id>,
+    /// For each key of which the cluster has no version: those that it has destroyed.
+    absent_keys: BTreeMap<Id, Vec<Id>>,
     /// The first version of each closed key.
     closed_series: BTreeSet<Id>,
     index_scopes: Vec<Id>,
@@ -70,6 +75,8 @@ impl<'a> MergePlan<'a> {
             include_unknown,
             selected: HashMap::new(),
             deletions: BTreeSet::new(),
+            known_deletions: BTreeSet::new(),
+            absent_keys: BTreeMap::new(),
             closed_series: two_person::list_closed_series(store)?,
             index_scopes: list_index_scopes(store)?,
             merged: MergeCounts::default(),
@@ -114,8 +121,12 @@ impl<'a> MergePlan<'a> {
             return Ok(());
         }
         if class == RecordClass::Restrictions {
+            let (series, foreign) = restrictions::decrypt_row(self.store, row)?;
+            let deletions = restrictions::list_deletions_of_absent_key(self.store, series, &foreign)?;
+            self.absent_keys.extend((!deletions.is_empty()).then_some((series, deletions)));
             return self.process_restrictions(row);
         }
+        self.known_deletions.extend((class == RecordClass::Tombstone).then_some(header.id));
         match reason_to_skip(local.as_ref(), &resealed) {
             Some(ImportOutcome::Unchanged) => {
                 self.merged.same += 1;
@@ -133,6 +144,13 @@ impl<'a> MergePlan<'a> {
             None => self.select(row),
         }
         Ok(())
+    }
+
+    /// Returns the keys that the cluster has destroyed. The backup may have versions of them that the cluster never had.
+    fn take_destroyed_keys(&mut self) -> SeriesIndex<Vec<Id>> {
+        let mut keys = std::mem::take(&mut self.absent_keys);
+        keys.retain(|_, deletions| deletions.iter().any(|id| !self.known_deletions.contains(id)));
+        SeriesIndex::new(keys)
     }
 
     fn select(&mut self, row: &RecordRow) {
@@ -233,6 +251,7 @@ impl Token {
         let process_row =
             &mut |read_state: &BackupReadState, row: &ExportedRow| plan.process_row(read_state, row);
         let contents = self.read_backup_of_this_token(&store, path, secrets, progress, process_row)?;
+        let destroyed_keys = plan.take_destroyed_keys();
         let MergePlan { selected, deletions, members, merged, unreplicated, skipped, .. } = plan;
         let mut writer = MergeWriter {
             token: self,
@@ -257,6 +276,12 @@ impl Token {
                     if selected[&row.record.header.id] != hash_line(&row.encode()) {
                         return Err(Error::FunctionFailed
                             .because("the backup file was replaced while it was being read"));
+                    }
+                    if RecordClass::of(&row.record.header) == RecordClass::Object
+                        && destroyed_keys.find(&*store, row).is_some()
+                    {
+                        writer.restored.merged.destroyed += 1;
+                        return Ok(());
                     }
                     writer.queue_record(
                         store.reencrypt_for_current_epoch(row, |record| {

@@ -5,7 +5,8 @@
 //! A record is copied in its stored form, so a private key stays encrypted and keeps its id, owner and grantees. These
 //! users must exist at the destination. If a password change gave a user different keys at the destination, the
 //! object's data key is rewrapped for those keys. Conflicts are resolved by `store::merge`, as in replication between
-//! hosts: nothing newer is overwritten. An object destroyed in a destination cluster stays destroyed; a standalone
+//! hosts: nothing newer is overwritten. An object destroyed in a destination cluster stays destroyed, as do the other versions of
+//! a destroyed key; a standalone
 //! token keeps no tombstones. A key's new restrictions arrive even if none of its records is copied.
 
 mod delivery;
@@ -454,12 +455,27 @@ impl CloneTransfer<'_> {
         }) {
             return Ok(ImportOutcome::Unchanged);
         }
+        if destination.is_none() && self.is_key_destroyed_at_destination(row)? {
+            return Ok(ImportOutcome::Destroyed);
+        }
         match reason_to_skip(destination, row).unwrap_or(ImportOutcome::Imported) {
             ImportOutcome::Rejected(_) => {
                 Err(build_prohibited_error("the destination has a different kind of record with this id"))
             }
             known => Ok(known),
         }
+    }
+
+    fn is_key_destroyed_at_destination(&self, version: &RecordRow) -> Result<bool> {
+        let (source, destination) = (&*self.source.store, &self.destination.store);
+        let Some(series) = find_first_version_id(source, version)? else { return Ok(false) };
+        let at_source = restrictions::load_for_series(source, series)?.unwrap_or_default();
+        for deleted in restrictions::list_deletions_of_absent_key(destination, series, &at_source)? {
+            if source.load(RecordKind::Gone, deleted)?.is_none() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Re-encrypts the record under the destination's current cluster key (epoch secret). Each cluster has its own

@@ -14,7 +14,9 @@
 mod foreign;
 mod lookup;
 
-pub(crate) use foreign::{absorb, find_changed_key, select_for_keys};
+pub(crate) use foreign::{
+    absorb, decrypt_row, find_changed_key, list_deletions_of_absent_key, select_for_keys,
+};
 pub(crate) use lookup::{AllRestrictions, SeriesIndex};
 
 use crate::records::class::{RecordClass, restrictions_record_id};

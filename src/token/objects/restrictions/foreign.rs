@@ -2,10 +2,11 @@
 
 use super::lookup::SeriesIndex;
 use super::{RestrictionsRecord, load_for_series, update};
+use crate::records::object::{list_index_scopes, load_version_headers};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_model::object::restrictions::{MergeAuthority, StatementAuthor};
-use strongroom_store::{ReadRecords, RecordRow, WriteTransaction};
+use strongroom_model::object::restrictions::{MergeAuthority, Restrictions, StatementAuthor};
+use strongroom_store::{ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 
 /// Merges restrictions records into this token's. Returns whether any of those has changed.
 ///
@@ -58,4 +59,34 @@ pub(crate) fn select_for_keys<'a>(
         |row: &'a RecordRow| Ok((RestrictionsRecord::decrypt(records, &row.record)?.series, row));
     let rows = SeriesIndex::new(rows.iter().map(with_series).collect::<Result<_>>()?);
     Ok(keys.into_iter().filter_map(|key| Some((key.record.header.id, *rows.find(records, key)?.1))).collect())
+}
+
+/// Returns the versions of a key that this cluster has destroyed, unless it still has one. `foreign` are the key's restrictions
+/// in a clone or a backup.
+///
+/// If the other side does not know of one of these deletions, the whole key was destroyed here. Then no version of it may enter,
+/// not even one that this cluster has never had.
+pub(crate) fn list_deletions_of_absent_key(
+    store: &Store,
+    series: Id,
+    foreign: &Restrictions,
+) -> Result<Vec<Id>> {
+    let local = load_for_series(store, series)?.unwrap_or_default();
+    let later = local.listed_versions().chain(foreign.listed_versions()).map(|version| Id(version.id));
+    let mut deletions = Vec::new();
+    for id in later.chain([series]) {
+        if store.load(RecordKind::Gone, id)?.is_some() {
+            deletions.push(id);
+        }
+    }
+    if !deletions.is_empty() && !load_version_headers(store, &list_index_scopes(store)?, series)?.is_empty() {
+        deletions.clear();
+    }
+    Ok(deletions)
+}
+
+/// Returns the id of a key's first version and its restrictions, from a record that is encrypted for this token.
+pub(crate) fn decrypt_row(store: &Store, row: &RecordRow) -> Result<(Id, Restrictions)> {
+    let RestrictionsRecord { series, restrictions } = RestrictionsRecord::decrypt(store, &row.record)?;
+    Ok((series, restrictions))
 }

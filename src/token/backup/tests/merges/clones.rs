@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::backup::restore::BackupInput;
+use crate::backup::tests::site::Site;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED};
 
@@ -272,5 +273,35 @@ fn new_cluster_needs_force_to_discard_another_members_key() {
         let options = RestoreOptions { force, ..restore_options_for(ClusterRestoreMode::New) };
         assert_eq!(fixture.restore_with_options(&token, &file, RestoreScope::Whole, options).err(), error);
         assert_eq!(count_by_label(&token, &log_in_user(&token, "alice"), "later"), keys);
+    }
+}
+
+#[test]
+fn a_key_that_the_cluster_has_destroyed_does_not_return_as_a_version_of_the_clone() {
+    // If the clone has deleted the first version too, only that version was meant.
+    for is_deleted_at_both in [false, true] {
+        let (fixture, (_directory, config)) = (BackupFixture::new(), create_empty_host());
+        let here = Site::with_key(&fixture, make_aes_key("k", true));
+        create_cluster(&here.token);
+        let there = here.clone_into(config);
+        there.token.rotate_routinely(there.access(), there.key("k")).unwrap();
+        here.token.destroy(here.access(), here.key("k")).unwrap();
+        if is_deleted_at_both {
+            there.token.destroy(there.access(), there.key("k.v1")).unwrap();
+        }
+        let file = fixture.back_up(&there.token);
+        let merge = RestoreOptions {
+            include_unknown: true,
+            dry_run: true,
+            ..restore_options_for(ClusterRestoreMode::Merge)
+        };
+        let merged = fixture.restore_with_options(&here.token, &file, RestoreScope::Whole, merge).unwrap();
+        assert_eq!(
+            (merged.objects, merged.merged.destroyed),
+            if is_deleted_at_both { (1, 0) } else { (0, 2) }
+        );
+        assert_eq!(there.replicate_to(&here).is_ok(), is_deleted_at_both);
+        let found = here.token.find(here.access(), &label_template("k")).unwrap();
+        assert_eq!(found.len(), usize::from(is_deleted_at_both));
     }
 }
