@@ -6,6 +6,7 @@ use crate::replicate::{ReplicationDestination, add_regained_rights, map_replicat
 use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID, CKO_CERTIFICATE};
 use serde_json::json;
 use strongroom_base::error::{Cause, Error, printable};
+use strongroom_base::notices::queue_notice;
 use strongroom_model::Id;
 use strongroom_model::backup::parse_id;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_RETIRED, Value};
@@ -123,7 +124,13 @@ pub(crate) fn key(
             labels,
         )
     };
-    let Replication { outcomes: results, restricted, mut regained } = replication;
+    let Replication { outcomes: results, restricted, rival, mut regained } = replication;
+    if let Some(rival) = rival {
+        queue_notice(format!(
+            "Warning: the clone has rotated {key} too, and keeps using its own version, {rival}. To use one version at \
+             both, rotate the key here and replicate it again, until this warning ends."
+        ));
+    }
     let restricted = ids.iter().zip(&labels).filter(|(id, _)| restricted.contains(id));
     let restricted: Vec<_> = restricted.map(|(_, label)| label).collect();
     let is_there = |(_, result): &(Id, &ImportOutcome)| {

@@ -106,6 +106,8 @@ pub struct Replication {
     pub outcomes: Vec<ImportOutcome>,
     /// If nothing was copied: the keys that have new restrictions at the destination.
     pub restricted: Vec<Id>,
+    /// The destination's active version, if the source's active one is there too, but has lost to it.
+    pub rival: Option<Id>,
     /// What the destination grants now and did not before, besides having the objects that were copied.
     pub regained: Vec<RegainedRight>,
 }
@@ -179,7 +181,8 @@ impl Token {
         let delivery = transfer.plan_delivery(&copies, &restriction_rows)?;
         if delivery.copied.is_empty() && delivery.restricted.is_empty() {
             let refusal = outcomes.iter().find_map(|outcome| outcome.to_error());
-            return refusal.map_or(Ok(Replication { outcomes, ..Replication::default() }), Err);
+            let rival = transfer.find_rival(&copies)?;
+            return refusal.map_or(Ok(Replication { outcomes, rival, ..Replication::default() }), Err);
         }
         let origin = self.audit_origin_name(&transfer.source.store)?;
         to.migrate_audit_log()?;
@@ -192,7 +195,8 @@ impl Token {
             delivery.store(change, transfer.destination.login, &origin)
         })?;
         to.lock_handles_for_change().invalidate_restrictions();
-        Ok(Replication { outcomes, restricted: delivery.restricted, regained })
+        let rival = transfer.find_rival(&copies)?;
+        Ok(Replication { outcomes, restricted: delivery.restricted, rival, regained })
     }
 
     /// Checks that the caller may copy an object, and converts it to the form stored at the destination.
@@ -393,17 +397,36 @@ impl CloneTransfer<'_> {
         Ok(!destination.is_empty() && destination != Authority::officers(&*self.source.store)?)
     }
 
-    /// Fails if only the source has activated this version, of which the destination keeps its own revision. The rest of
-    /// the copy would retire its predecessor, and no version there would have the key's label.
-    fn check_no_activation_is_lost(&self, id: Id) -> Result<()> {
+    /// If the version `id` was activated at the source, returns it and the destination's active version.
+    fn compare_active_versions(&self, id: Id) -> Result<Option<[ActiveVersion; 2]>> {
         let (source, destination) = (&self.source.store, &self.destination.store);
         let row = source.full_record(id)?.ok_or_else(|| build_no_such_object_error(id))?;
-        let Some(series) = find_first_version_id(source, &row)? else { return Ok(()) };
+        let Some(series) = find_first_version_id(source, &row)? else { return Ok(None) };
         let active_at = |store: &Store| -> Result<_> {
             Ok(restrictions::load_for_series(store, series)?.and_then(|recorded| recorded.active_for(id.0)))
         };
-        let Some(active) = active_at(source)?.filter(|active| active.id == id.0) else { return Ok(()) };
-        let there = active_at(destination)?.unwrap_or(ActiveVersion { number: 1, id: series.0 });
+        let Some(active) = active_at(source)?.filter(|active| active.id == id.0) else { return Ok(None) };
+        Ok(Some([active, active_at(destination)?.unwrap_or(ActiveVersion { number: 1, id: series.0 })]))
+    }
+
+    /// See [`Replication::rival`].
+    fn find_rival(&self, copies: &[PreparedCopy]) -> Result<Option<Id>> {
+        for copy in copies.iter().filter(|copy| copy.result != ImportOutcome::Destroyed) {
+            if let Some([active, there]) = self.compare_active_versions(copy.row.record.header.id)?
+                && there.id != active.id
+                && there.number >= active.number
+            {
+                return Ok(Some(Id(there.id)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Fails if only the source has activated this version, of which the destination keeps its own revision. The rest of
+    /// the copy would retire its predecessor, and no version there would have the key's label.
+    fn check_no_activation_is_lost(&self, id: Id) -> Result<()> {
+        let Some([active, there]) = self.compare_active_versions(id)? else { return Ok(()) };
+        let destination = &self.destination.store;
         let predecessor = destination.load(RecordKind::Object, Id(there.id))?;
         if there.number < active.number && predecessor.is_some_and(|record| !is_retired(&record.header)) {
             return Err(build_prohibited_error(

@@ -133,3 +133,19 @@ fn a_dry_run_says_in_json_that_a_closed_key_needs_approval() {
     assert_eq!(preview["affected_closed_keys"], json!([find_id(&sandbox, "root")]));
     assert_contains(&sandbox.output(&format!("strongroom {RESTORE} --dry-run")), "approval request");
 }
+
+#[test]
+fn a_replication_says_if_the_clone_keeps_using_its_own_version() {
+    let sandbox = back_up_after("");
+    let rotate = |slot| sandbox.output(&format!("strongroom --slot {slot} key rotate web --retire-now"));
+    rotate(1);
+    rotate(1);
+    let theirs = find_id(&sandbox, "web --slot 1");
+    rotate(0);
+    assert_contains(&sandbox.run(REPLICATE).stderr, &format!("keeps using its own version, {theirs}"));
+    rotate(0);
+    rotate(0);
+    let replicated = sandbox.run(REPLICATE);
+    assert!(replicated.succeeded && !replicated.stderr.contains("Warning"), "{}", replicated.text());
+    assert_eq!(find_id(&sandbox, "web --slot 1"), find_id(&sandbox, "web"));
+}

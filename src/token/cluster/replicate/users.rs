@@ -89,7 +89,7 @@ impl Token {
             }
         })?;
         to.verifiers.write().clear_passwords();
-        Ok(Replication { outcomes: vec![ImportOutcome::Imported], restricted: Vec::new(), regained })
+        Ok(Replication { outcomes: vec![ImportOutcome::Imported], regained, ..Replication::default() })
     }
 
     /// Writes the source's audit entry for copying a user. With reset policy `keeps`, returns the source's reset key,
