@@ -382,13 +382,13 @@ impl UserRecords {
         for row in &self.objects {
             let id = row.record.header.id;
             if let Some(present) = change.load(RecordKind::Object, id)? {
-                let public = row.record.header.owner == Id::NONE && present.header.owner == Id::NONE;
-                let same_user = public
-                    && record_owner(&present, |record| change.decrypt_body(record, BodyKey::Seal))?
-                        == user.header.id;
+                let owner = record_owner(&present, |record| change.decrypt_body(record, BodyKey::Seal))?;
+                let same_user = owner == user.header.id;
                 if !(same_user && force) {
-                    // An existing public object that still belongs to this user does not count as skipped.
-                    restored.skipped += u64::from(!same_user);
+                    // Private objects outlive their owner's record if a partial backup lacks that.
+                    let data_key = row.keys.iter().find(|(of, _)| *of == owner).map(|(_, key)| key.clone());
+                    let is_usable = same_user && change.load_key(id, owner)? == data_key;
+                    restored.skipped += u64::from(!is_usable);
                     continue;
                 }
             }

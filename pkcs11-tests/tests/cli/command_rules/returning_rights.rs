@@ -149,3 +149,20 @@ fn a_replication_says_if_the_clone_keeps_using_its_own_version() {
     assert!(replicated.succeeded && !replicated.stderr.contains("Warning"), "{}", replicated.text());
     assert_eq!(find_id(&sandbox, "web --slot 1"), find_id(&sandbox, "web"));
 }
+
+#[test]
+fn a_damaged_user_gets_the_keys_of_the_backup_although_the_password_was_changed() {
+    let sandbox = back_up_after("");
+    sandbox.output(
+        r#"STRONGROOM_NEW_PASSWORD=another-password strongroom user change-password --end-logins
+        id=$(strongroom user list | awk '$1 == "user" { print $NF }' | tr -d -)
+        python3 -c 'import sqlite3, sys; sqlite3.connect("token.db", isolation_level=None).execute(sys.argv[1])' \
+            "UPDATE records SET body = zeroblob(length(body)) WHERE id = x'$id'"
+        ! strongroom verify"#,
+    );
+    sandbox.output(&format!(
+        "strongroom backup create --partial --recipient $(cat recipient) --out partial; rm token.db*
+        strongroom backup restore partial --recovery-key r.key; strongroom {RESTORE} --only-user user --force"
+    ));
+    assert!(signs(&sandbox, ""));
+}
