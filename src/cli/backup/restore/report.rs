@@ -325,8 +325,8 @@ fn format_notice_lines(notices: &RestoreNotices) -> Vec<Hint> {
     lines.extend(format_rights("These rights return:", regained).map(Hint::from));
     if !dropped.is_empty() {
         lines.push(format!(
-            "These objects were removed because they are not in the backup: {}. Only a later backup can restore \
-             them, or recover data encrypted with any of those keys.",
+            "These objects were removed because they are not in the restored part of the backup: {}. Only a backup \
+             that has them can restore them, with --only-key, or recover data encrypted with any of those keys.",
             format_id_list(dropped)
         ).into());
     }
