@@ -215,7 +215,12 @@ fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
             _ => failure,
         }
     })?;
-    if rotated.new_key {
+    if let Some(file) = &rotated.set_aside {
+        queue_notice(format!(
+            "The old secret is kept in {}. Other tokens that use the same file, and earlier copies of this token, still \
+             need it. Delete it if there are none.",
+            file.display()
+        ));
         warn_of_hard_links(context);
     }
     let gone = rotated.removed.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");

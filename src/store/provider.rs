@@ -9,7 +9,9 @@
 use super::connection::io_error;
 use super::new_file::{copy_owner, create_directory, grant_group_access};
 use crate::Draft;
+use crate::leftover_wal::choose_unused_name;
 use rustix::fs::OFlags;
+use std::ffi::OsString;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
@@ -256,6 +258,7 @@ fn write_temp_file(temp_path: &Path, text: &[u8], owner_from: Option<&Path>) -> 
 /// removed on drop unless it was installed.
 pub(crate) struct StagedSealKey {
     pub material: Secret,
+    set_aside_name: OsString,
     draft: Draft,
     /// Declared after the draft, whose path leads through its descriptor.
     target: Location,
@@ -285,7 +288,10 @@ impl StagedSealKey {
         };
         // Resolve symlinks, so that the key file itself is replaced rather than a link to it.
         let target = locate(path).map_err(|e| build_unreadable_key_error(path, &e))?;
-        let successor = StagedSealKey { material, draft: Draft::beside(&target.pinned_path()), target };
+        let set_aside_name =
+            choose_unused_name(&target.pinned_path()).file_name().unwrap_or_default().to_owned();
+        let successor =
+            StagedSealKey { material, set_aside_name, draft: Draft::beside(&target.pinned_path()), target };
         successor.write_staged_file(&text).map_err(|e| io_error(&successor.target.path(), &e))?;
         Ok(successor)
     }
@@ -304,8 +310,17 @@ impl StagedSealKey {
         new.sync_all()
     }
 
-    /// Atomically and durably replaces the old file with the staged one.
+    /// Atomically and durably replaces the old file with the staged one. The old one gets another name, because other
+    /// tokens may use the same file.
     pub(crate) fn install(&self) -> Result<()> {
-        self.draft.replace(&self.target.pinned_path()).map_err(|e| io_error(&self.target.path(), &e))
+        let path = self.target.pinned_path();
+        fs::hard_link(&path, path.with_file_name(&self.set_aside_name))
+            .and_then(|()| self.draft.replace(&path))
+            .map_err(|e| io_error(&self.target.path(), &e))
+    }
+
+    /// Returns where [`StagedSealKey::install`] keeps the old file.
+    pub(crate) fn set_aside_path(&self) -> PathBuf {
+        self.target.path().with_file_name(&self.set_aside_name)
     }
 }

@@ -225,6 +225,11 @@ impl SealRotation {
         self.staged_key.is_some()
     }
 
+    /// Returns the file that keeps the old key or passphrase, if that changes.
+    pub fn set_aside_path(&self) -> Option<std::path::PathBuf> {
+        self.staged_key.as_ref().map(StagedSealKey::set_aside_path)
+    }
+
     /// Adds a key slot for the new key or passphrase alongside the old slot, and returns its number. Do not call this
     /// if only the salt changes.
     ///

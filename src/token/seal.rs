@@ -28,6 +28,8 @@ pub struct SealRotationResult {
     pub removed: Vec<u32>,
     /// Whether the seal key changed. This is false when the passphrase was kept and only got a new salt.
     pub new_key: bool,
+    /// The file that keeps the old key or passphrase, if that has changed.
+    pub set_aside: Option<std::path::PathBuf>,
 }
 
 fn build_seal_audit_entry(event: Event, number: u32, provider: SealProvider) -> PendingAuditEntry {
@@ -163,7 +165,8 @@ impl Token {
             self.roll_back_replacement_seal(officer, &store, &rotation, number);
         }
         let (provider, new_key) = (rotation.provider(), rotation.changes_key());
-        finished.map(|(number, removed)| SealRotationResult { number, provider, removed, new_key })
+        let set_aside = rotation.set_aside_path();
+        finished.map(|(number, removed)| SealRotationResult { number, provider, removed, new_key, set_aside })
     }
 
     fn seal_in_use(&self, store: &Store) -> Result<UnlockedKeySlot> {

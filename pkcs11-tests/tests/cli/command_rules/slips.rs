@@ -246,3 +246,13 @@ fn encryption_in_place_for_a_deleted_key_is_not_silent() {
         check(&format!("strongroom key delete rsa --yes; {encrypt}"), true, message);
     }
 }
+
+#[test]
+fn the_rotation_of_a_shared_seal_key_leaves_the_other_token_its_key() {
+    fixture().copy().output(
+        "mkdir copy; cp config.toml token.db copy/; ln -s ../token.seal copy/token.seal
+        sed -i 's|^path.*|path = \"token.db\"|' copy/config.toml
+        strongroom --config copy/config.toml seal rotate 2>&1 | grep \"kept in $PWD/token.seal.set-aside-1\"
+        mv token.seal.set-aside-1 token.seal; strongroom crypto sign site data",
+    );
+}
