@@ -198,8 +198,11 @@ fn read_key_file(path: &Path, forbidden: fn(&fs::Metadata) -> u32) -> Result<Sec
         )));
     }
     let text = Secret::from(read_small(path).map_err(|e| build_unreadable_key_error(path, &e))?);
-    let line =
-        text.split(|b| *b == b'\n').find(|line| !line.is_empty() && line[0] != b'#').unwrap_or_default();
+    let line = text
+        .split(|b| *b == b'\n')
+        .map(<[u8]>::trim_ascii)
+        .find(|line| !line.is_empty() && line[0] != b'#')
+        .unwrap_or_default();
     decode_hex(line).ok_or_else(|| {
         Error::TokenNotRecognized
             .because(format_args!("seal key {}: the key in this file is not 64 hex digits", path.display()))

@@ -256,3 +256,8 @@ fn the_rotation_of_a_shared_seal_key_leaves_the_other_token_its_key() {
         mv token.seal.set-aside-1 token.seal; strongroom crypto sign site data",
     );
 }
+
+#[test]
+fn a_seal_key_with_the_line_endings_of_windows_opens_its_token() {
+    fixture().copy().output("sed -i 's/$/\\r/' token.seal; strongroom crypto sign site data");
+}
