@@ -229,9 +229,10 @@ fn build_foreign_wal_error(token: &Path, config: &SlotConfig, evidence: WalHarm)
         WalHarm::LostHistory => ("undo some of its changes", ", or add --apply to keep those instead"),
     };
     let reason = format!(
-        "{0}{WAL_SUFFIX} belongs to another state of the token than {0}, and would {effect}; both are unchanged. If you \
-         have copied only one of them, copy the other too. Otherwise run `strongroom {selection} slot resolve-wal` to \
-         set the WAL's changes aside{alternative}",
+        "{0}{WAL_SUFFIX} belongs to another state of the token than {0}, and would {effect}; both are unchanged. Run \
+         `strongroom {selection} slot resolve-wal` to set the WAL's changes aside{alternative}. If you have copied only one \
+         of them, you can instead copy both to a new directory: overwriting the other here would lose its keys and \
+         suspensions",
         token.display()
     );
     location::report_setup_error(Error::TokenNotRecognized, reason)
