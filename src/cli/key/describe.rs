@@ -26,7 +26,7 @@ use strongroom_protocol::admin::requests::openings::OpeningView;
 use strongroom_protocol::admin::wording::format_timestamp;
 
 /// The uses of a key, and the attribute that allows each.
-const KEY_USAGES: [(&str, AttributeType); 9] = [
+const KEY_USAGES: [(&str, AttributeType); 11] = [
     ("sign", CKA_SIGN),
     ("verify", CKA_VERIFY),
     ("encrypt", CKA_ENCRYPT),
@@ -36,6 +36,8 @@ const KEY_USAGES: [(&str, AttributeType); 9] = [
     ("derive", CKA_DERIVE),
     ("sign-recover", CKA_SIGN_RECOVER),
     ("verify-recover", CKA_VERIFY_RECOVER),
+    ("encapsulate", CKA_ENCAPSULATE),
+    ("decapsulate", CKA_DECAPSULATE),
 ];
 
 #[derive(Serialize)]

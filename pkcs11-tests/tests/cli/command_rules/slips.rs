@@ -261,3 +261,11 @@ fn the_rotation_of_a_shared_seal_key_leaves_the_other_token_its_key() {
 fn a_seal_key_with_the_line_endings_of_windows_opens_its_token() {
     fixture().copy().output("sed -i 's/$/\\r/' token.seal; strongroom crypto sign site data");
 }
+
+#[test]
+fn the_uses_of_an_ml_kem_key_are_shown() {
+    let sandbox = fixture().copy();
+    sandbox.output("strongroom key create kem --type ML-KEM-768");
+    assert_eq!(sandbox.json("key info kem")["uses"], serde_json::json!(["decapsulate"]));
+    assert_eq!(sandbox.json("key info kem --class public")["uses"], serde_json::json!(["encapsulate"]));
+}
