@@ -43,7 +43,9 @@ pub fn warn_of_limit_in_state(values: &[Result<Value, Error>], name: &str) -> bo
         KeyState::InUse | KeyState::Pending => return false,
         KeyState::Suspended => "is suspended, so nobody can use it",
         KeyState::NotYetValid => "has not reached its start date, so nobody can use it yet",
-        KeyState::Expired => "is past its end date, so it only verifies, decrypts and unwraps",
+        KeyState::Expired => {
+            "is past its end date, so it only verifies, decrypts and, unless it is a transport key, unwraps"
+        }
         KeyState::Replaced => "is a retired version, which stops signing and encrypting at its end date",
     };
     queue_notice(format!("Warning: {name} {limit}."));
