@@ -4,7 +4,7 @@ pub(crate) use strongroom_model::object::AttributeEntry;
 
 use super::refusal::build_rotated_key_error;
 use super::versions::{OtherHalves, VersionScope, name_other_versions};
-use super::warnings::warn_of_trust;
+use super::warnings::{warn_of_raw_rsa, warn_of_trust};
 use crate::cluster::admin::outdated::warn_about_outdated_members;
 use crate::context::{Context, LoggedIn, Run};
 use crate::mechanism::parse_key_type_name;
@@ -310,6 +310,9 @@ Code::KeyChanged => build_rotated_key_error(&self.key),
             && read_attribute(&session, key, CKA_TRUSTED).is_ok_and(|value| value == Value::Bool(true))
         {
             warn_of_trust(&session, Some(key), &self.key);
+        }
+        if matches!(wanted, (CKA_SIGN | CKA_DECRYPT, Value::Bool(false))) {
+            warn_of_raw_rsa(&session, key, &self.key);
         }
         if let (CKA_ID, Value::Bytes(id)) = &wanted {
             warn_duplicate_id(&session, id);

@@ -78,3 +78,18 @@ pub(super) fn warn_of_second_import(
     ));
     Ok(())
 }
+
+/// Warns after a private RSA key has lost CKA_SIGN or CKA_DECRYPT, if the other one still does the same.
+pub(super) fn warn_of_raw_rsa(session: &Session, key: Handle, name: &str) {
+    let kinds = [CKA_KEY_TYPE, CKA_ALLOWED_MECHANISMS, CKA_SIGN, CKA_DECRYPT];
+    let values = session.attributes(key, kinds).unwrap_or_default();
+    let [Ok(Value::Ulong(CKK_RSA)), allowed, usages @ ..] = &values[..] else { return };
+    let forbids_raw_rsa =
+        matches!(allowed, Ok(Value::Mechanisms(list)) if !list.is_empty() && !list.contains(&CKM_RSA_X_509));
+    if !forbids_raw_rsa && usages.contains(&Ok(Value::Bool(true))) {
+        queue_notice(format!(
+            "Warning: whoever may use {name} can still both sign and decrypt, because CKM_RSA_X_509 makes them one \
+             operation. Only a key that was created with allowed mechanisms prevents that."
+        ));
+    }
+}

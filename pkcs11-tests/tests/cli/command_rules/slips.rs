@@ -269,3 +269,13 @@ fn the_uses_of_an_ml_kem_key_are_shown() {
     assert_eq!(sandbox.json("key info kem")["uses"], serde_json::json!(["decapsulate"]));
     assert_eq!(sandbox.json("key info kem --class public")["uses"], serde_json::json!(["encapsulate"]));
 }
+
+#[test]
+fn an_rsa_key_is_not_limited_to_signing_in_silence() {
+    let turn_off = |usage| format!("strongroom key set-attribute rsa --name {usage} --value false");
+    for usage in ["sign", "decrypt"] {
+        check(&turn_off(usage), true, "can still both sign and decrypt");
+    }
+    let neither = fixture().copy().run(&format!("{} 2>/dev/null; {}", turn_off("sign"), turn_off("decrypt")));
+    assert!(neither.succeeded && !neither.stderr.contains("Warning"), "{}", neither.text());
+}
