@@ -175,8 +175,11 @@ fn digest_lines(store: &Store, last: u64) -> Result<[u8; 32]> {
     Ok(digest)
 }
 
-/// Says whose log this is, and which other logs exist, because the entries that did may be among the removed ones.
-fn with_membership(change: &WriteTransaction<'_>, entry: PendingAuditEntry) -> Result<PendingAuditEntry> {
+/// Says whose log this is, and which other logs exist, because the entries that did may be pruned, or be in a removed member's log.
+pub(crate) fn with_membership(
+    change: &WriteTransaction<'_>,
+    entry: PendingAuditEntry,
+) -> Result<PendingAuditEntry> {
     let members: Vec<_> =
         change.list(RecordKind::Member)?.iter().map(|member| member.id.to_string()).collect();
     let entry = entry.detail(details::MEMBERS, details::format_list(&members));

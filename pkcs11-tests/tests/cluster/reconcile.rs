@@ -148,3 +148,20 @@ fn pruned_logs_and_removed_members_count_only_for_older_keys() {
     assert_eq!(check("old", "a1 a2 b2 c-late"), (1, "missing-entries".into()));
     assert_eq!(check("old", "a1 a2 b1 b2 c-late"), (0, String::new()));
 }
+
+#[test]
+fn members_stay_known_after_the_removal_of_the_host_that_admitted_them() {
+    let hosts = start_cluster::<3>();
+    let [_, b, c] = &hosts;
+    let file = |name: &str| b.config.with_file_name(name).display().to_string();
+    fs::create_dir_all(file("dist")).expect("a directory");
+    b.run(&words("cluster remove hsm-a"));
+    wait_until_converged(&[b, c]);
+    b.run(&words("key create new --audit-use"));
+    for (host, name) in [(b, "b"), (c, "c")] {
+        host.run(&["audit", "export", "--out", &file(name)]);
+    }
+    assert_eq!(reconcile(&b.config, "new dist --exports b --exports c").0, 0);
+    let (code, report) = reconcile(&b.config, "new dist");
+    assert_eq!((code, reasons(&report)), (1, BTreeSet::from(["missing-member"])));
+}

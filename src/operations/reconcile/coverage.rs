@@ -1,8 +1,8 @@
 //! Decides whether the logs are complete: every host that has held the key must be there, without a gap, from the key's
 //! creation on. A gap before `--since` counts too, because it could hide a wrap or a copy.
 //!
-//! The logs name the members themselves. Each has founded the cluster, or was approved in another member's log, and a
-//! pruned log lists the members of that time.
+//! The logs name the members themselves. Each has founded the cluster, or was approved in another member's log. Where
+//! such entries may get lost, in a pruning or a removal, the log lists the members of that time.
 
 use super::logs::AuditLogs;
 use super::{DoubtReason, Doubts};
@@ -25,6 +25,8 @@ struct LoggedMembers {
     removed: BTreeMap<String, String>,
     /// Whether a pruning has listed the members.
     is_listed: bool,
+    /// The time of the latest list of the members.
+    listed_at: String,
 }
 
 impl LoggedMembers {
@@ -35,15 +37,16 @@ impl LoggedMembers {
             self.admitted.extend(ids());
         } else if entry.is(Event::ClusterJoined) {
             self.own.extend(ids());
-        } else if entry.is(Event::MemberApproved) {
+        } else if entry.is(Event::MemberApproved) || entry.is(Event::MemberRemoved) {
             self.admitted.extend(ids());
-        } else if entry.is(Event::MemberRemoved) {
-            self.admitted.extend(ids());
-            self.removed.extend(ids().map(|id| (id, entry.time.clone())));
-        } else if entry.is(Event::AuditPruned) && entry.detail(details::MEMBERS).is_some() {
+        }
+        if (entry.is(Event::AuditPruned) || entry.is(Event::MemberRemoved))
+            && entry.detail(details::MEMBERS).is_some()
+        {
             self.own.extend(entry.list(details::MEMBER).map(str::to_owned));
             self.admitted.extend(entry.list(details::MEMBERS).map(str::to_owned));
-            self.is_listed = true;
+            self.is_listed |= entry.is(Event::AuditPruned);
+            self.listed_at = entry.time.clone().max(std::mem::take(&mut self.listed_at));
         }
     }
 }
@@ -79,7 +82,11 @@ pub(super) fn check(
     }
     let admitted: BTreeSet<&str> =
         memberships.iter().flat_map(|log| &log.admitted).map(String::as_str).collect();
-    for (_, (_, host)) in ends.iter().filter(|(id, _)| !admitted.contains(*id)) {
+    // Otherwise only the logs tell who is a member.
+    let is_known = |id: &str| logs.has_all_members || admitted.contains(id);
+    let is_listed_since =
+        |time: &String| logs.has_all_members || memberships.iter().any(|log| log.listed_at >= *time);
+    for (_, (_, host)) in ends.iter().filter(|(id, _)| !is_known(id)) {
         let message =
             format!("{host} has joined a cluster, and the log of the member that admitted it is missing.");
         doubts.add(DoubtReason::MissingMember, message);
@@ -88,7 +95,12 @@ pub(super) fn check(
     for id in admitted {
         let removal = memberships.iter().filter_map(|log| log.removed.get(id)).max();
         let problem = match (ends.get(id), removal) {
-            (_, Some(removal)) if **removal < *birth => None,
+            (_, Some(removal)) if **removal < *birth => (!is_listed_since(removal)).then(|| {
+                format!(
+                    "Member {id} was removed by 0.6.0 or earlier, and may have admitted a member that these logs do not \
+                     name. The next `audit prune` lists the members."
+                )
+            }),
             (None, None) => Some(format!("The log of member {id} is missing.")),
             (None, Some(removal)) => {
                 Some(format!("The log of member {id}, which was removed at {removal}, is missing."))
@@ -129,6 +141,11 @@ fn read_memberships(logs: &AuditLogs, birth: &str) -> Result<Vec<LoggedMembers>,
     logs.for_each_event(|segment, entry| {
         let origin = logs.origin_of(segment);
         memberships[origin].is_listed |= entry.is(Event::ApplianceMade) && entry.time == departures[origin];
+        if entry.is(Event::MemberRemoved) {
+            memberships[origin]
+                .removed
+                .extend(entry.objects.iter().map(|id| (id.clone(), entry.time.clone())));
+        }
         if entry.time >= departures[origin] {
             memberships[origin].learn(entry);
         }

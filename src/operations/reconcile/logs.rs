@@ -37,6 +37,8 @@ pub struct AuditLogs {
     uses: Spool,
     /// All other entries, except checkpoints.
     history: Spool,
+    /// Whether a client has asked every current member for its log.
+    pub has_all_members: bool,
     pub doubts: Doubts,
 }
 
@@ -56,6 +58,7 @@ impl AuditLogs {
             predecessors: HashMap::new(),
             uses: Spool::new()?,
             history: Spool::new()?,
+            has_all_members: false,
             doubts: Doubts::default(),
         })
     }

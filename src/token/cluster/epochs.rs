@@ -11,6 +11,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::cluster::directory::sign_after_removal;
 use crate::policy::Operation;
+use crate::pruning::with_membership;
 use crate::records::host;
 use crate::records::login::check_login_valid;
 use crate::records::member::{Member, load_members};
@@ -174,7 +175,8 @@ fn remove(
     change.remove(RecordKind::Member, *id)?;
     sign_after_removal(change, *id)?;
     change.set_local_value(LAST_REMOVED_MEMBER_ROW_NAME, &last_removal)?;
-    change.audit(Some(officer), PendingAuditEntry::of(Event::MemberRemoved).object(*id))
+    let entry = with_membership(change, PendingAuditEntry::of(Event::MemberRemoved).object(*id))?;
+    change.audit(Some(officer), entry)
 }
 
 impl Token {
