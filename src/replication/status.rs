@@ -146,7 +146,7 @@ pub(crate) async fn publish_host_status(
              contain it: its file was rolled back",
             before.audit_entries
         );
-        host.member.token.cancel_requests_and_invitations()?;
+        host.member.token.record_revert()?;
     }
     observe_peers(host, &all, &now)?;
     host.accept_leaving_signatures(&all.kvs);

@@ -55,6 +55,9 @@ fn last_host_serves_and_names_one_command_after_its_witness_has_died(cluster: &m
     cluster.members = vec![A];
     cluster.hosts[A].run(&words(remedy));
     wait_until("the host is fresh", || cluster.is_fresh(A));
+    let nothing = tempfile::tempdir().expect("a directory");
+    let reconcile = ["audit", "reconcile", &key, nothing.path().to_str().expect("text")];
+    assert_contains(&cluster.hosts[A].run_expecting_failure(&reconcile), "since a snapshot were lost");
 }
 
 fn host_that_is_reverted_on_a_full_disk_heals_once_it_has_space(cluster: &mut VirtualMachines) {

@@ -112,6 +112,8 @@ events! {
     Emergency = "emergency",
     /// A damaged record was replaced: `from` the `cluster`, or from its authenticated `header` if it has no content.
     Repaired = "repaired",
+    /// A member has learnt from its cluster that its file was rolled back, so earlier entries of this log may be lost.
+    RolledBack = "rolled-back",
     /// A key or passphrase that can open the token file was added.
     SealAdded = "seal-added",
     /// A key or passphrase was removed, and can no longer open the token file.

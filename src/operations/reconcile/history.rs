@@ -221,6 +221,8 @@ impl KeyHistory {
             Some((DoubtReason::Restored, "The key was restored from a backup"))
         } else if entry.is(Event::Restore) && !keeps_log && is_after_birth {
             Some((DoubtReason::Restored, "The entries since a backup were lost when the token was restored"))
+        } else if entry.is(Event::RolledBack) && is_after_birth {
+            Some((DoubtReason::Restored, "The entries since a snapshot were lost, as the host noticed"))
         } else {
             None
         }

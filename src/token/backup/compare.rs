@@ -34,6 +34,7 @@ const NON_MODIFYING_EVENTS: &[Event] = &[
     Event::Drain,
     Event::ClusterRecovered,
     Event::Repaired,
+    Event::RolledBack,
     // Client enrolments belong to the host, so a restore does not overwrite them.
     Event::ClientInvited,
     Event::ClientEnrolled,

@@ -60,7 +60,7 @@ impl Rounds {
                 backlog.awaited.extend(witnesses.iter().map(Id::to_string));
                 backlog.is_reverted = true;
             })?;
-            self.token.cancel_requests_and_invitations()?;
+            self.token.record_revert()?;
             log::warn!(
                 "cluster: this host was reverted to an earlier state, and is stale until it has caught up"
             );
