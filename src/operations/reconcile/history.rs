@@ -182,7 +182,10 @@ impl KeyHistory {
 
     pub(super) fn list_notes(&self) -> Vec<String> {
         let earlier = self.predecessors.iter().filter(|id| !self.objects.contains_key(*id)).map(|id| {
-            format!("Version {id} got a successor before --since, so whether it has left the token is not examined.")
+            format!(
+                "Version {id} got a successor before --since, so whether it has left the token is not examined. If its \
+                 creation was pruned, nor are its copies and the versions before it."
+            )
         });
         let imported = "The key was imported, so whoever has its source can sign without an entry.";
         let backed_up = "The key is in a backup, and a token or clone that is restored from it elsewhere has its own log.";
