@@ -67,7 +67,7 @@ impl DocumentOutput {
     pub(crate) fn write(&self, context: &mut Context, what: &str, text: &str, data: Json) -> CommandResult {
         self.check_can_write(context)?;
         let Some(path) = self.file().filter(|_| self.force) else {
-            return write_public_data(what, self.path.as_deref(), text.into(), |_| data.clone());
+            return write_public_data(what, self.path.as_deref(), text.into(), data);
         };
         let mut draft = open_output(context, path, FileSensitivity::Public, false)?;
         draft

@@ -51,5 +51,5 @@ pub(crate) fn export_public_key(
             (format!("{jwk}\n").into_bytes(), json!({ "key": name, "jwk": jwk }))
         }
     };
-    write_public_data("public key", path, bytes, |_| data.clone())
+    write_public_data("public key", path, bytes, data)
 }

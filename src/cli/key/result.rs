@@ -12,9 +12,9 @@ pub(crate) fn write_public_data(
     what: &str,
     path: Option<&Path>,
     bytes: Vec<u8>,
-    to_json: impl Fn(&[u8]) -> Json,
+    json: Json,
 ) -> CommandResult {
-    write_to_file_or_stdout(what, FileSensitivity::Public, path, bytes, to_json)
+    write_to_file_or_stdout(what, FileSensitivity::Public, path, bytes, |_| json)
 }
 
 /// Like [`write_public_data`], but only the owner may read the file, because it holds key material.
@@ -31,7 +31,7 @@ fn write_to_file_or_stdout(
     contents: FileSensitivity,
     path: Option<&Path>,
     bytes: Vec<u8>,
-    to_json: impl Fn(&[u8]) -> Json,
+    to_json: impl FnOnce(&[u8]) -> Json,
 ) -> CommandResult {
     let Some(path) = path.filter(|path| !is_standard_stream(path)) else {
         let json = to_json(&bytes);
