@@ -273,6 +273,14 @@ mod tests {
         }
     }
 
+    /// No recorded conversation has a damaged record.
+    #[test]
+    fn damage_keeps_its_released_tag() {
+        let mut message = MessageWriter::default();
+        Trailer { is_damage: true, ..Trailer::default() }.write(&mut message);
+        assert!(message.written().ends_with(&[8, 0, 0, 0, 0, 0, 0, 0]), "{:?}", message.written());
+    }
+
     /// Older services send each handle of a search result as a separate output segment.
     #[test]
     fn output_may_have_many_segments() {

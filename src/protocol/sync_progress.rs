@@ -59,6 +59,13 @@ mod tests {
     use super::*;
     use std::cmp::Ordering::{Equal, Greater};
 
+    /// No recorded conversation has a stale host.
+    #[test]
+    fn the_released_encoding_stays() {
+        let progress = SyncProgress { age: None, generation: 1, etcd: 2, revision: 3 };
+        assert_eq!(progress.encode(), [u64::MAX, 1, 2, 3].map(u64::to_le_bytes).concat());
+    }
+
     #[test]
     fn time_decides_and_after_a_reboot_the_generation_and_then_the_revision() {
         let host = |age: Option<u64>, generation, etcd, revision| SyncProgress {
