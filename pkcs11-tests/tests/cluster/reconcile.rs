@@ -165,3 +165,26 @@ fn members_stay_known_after_the_removal_of_the_host_that_admitted_them() {
     let (code, report) = reconcile(&b.config, "new dist");
     assert_eq!((code, reasons(&report)), (1, BTreeSet::from(["missing-member"])));
 }
+
+#[test]
+fn a_member_whose_removal_is_in_a_lost_log_does_not_count_for_a_younger_key() {
+    let hosts = start_cluster::<3>();
+    let [a, b, _] = &hosts;
+    fs::create_dir_all(a.config.with_file_name("dist")).expect("a directory");
+    b.run(&words("cluster remove hsm-c"));
+    wait_until_converged(&[a, b]);
+    a.run(&words("cluster remove hsm-b"));
+    a.run(&words("key create new --audit-use"));
+    let (code, report) = reconcile(&a.config, "new dist");
+    assert_eq!(code, 0, "{report}");
+}
+
+#[test]
+fn an_export_names_the_members_that_its_host_has_not_admitted() {
+    let hosts = start_cluster::<3>();
+    let export = hosts[1].config.with_file_name("export");
+    hosts[1].run(&["audit", "export", "--out", export.to_str().expect("text")]);
+    let text = fs::read_to_string(export).expect("an export");
+    let last: Value = serde_json::from_str(text.lines().last().expect("a checkpoint")).expect("JSON");
+    assert_eq!(last["details"]["members"].as_str().expect("a list").split([',', ' ']).count(), 3, "{last}");
+}

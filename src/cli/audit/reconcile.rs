@@ -133,7 +133,7 @@ fn fetch_logs(context: &mut Context) -> Result<AuditLogs, Failure> {
         return Err(failures.fold(Failure::new("No host has sent its log."), Failure::because));
     };
     failures.for_each(|message| logs.doubts.add(DoubtReason::MissingMember, message));
-    logs.has_all_members = true;
+
     Ok(logs)
 }
 

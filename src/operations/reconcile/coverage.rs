@@ -1,8 +1,8 @@
 //! Decides whether the logs are complete: every host that has held the key must be there, without a gap, from the key's
 //! creation on. A gap before `--since` counts too, because it could hide a wrap or a copy.
 //!
-//! The logs name the members themselves. Each has founded the cluster, or was approved in another member's log. Where
-//! such entries may get lost, in a pruning or a removal, the log lists the members of that time.
+//! The logs name the members themselves. Each has founded the cluster, or was approved in another member's log. Such
+//! entries can get lost, so each pruning, removal and export also lists the members of its time.
 
 use super::logs::AuditLogs;
 use super::{DoubtReason, Doubts};
@@ -19,14 +19,14 @@ const MAX_EXPORT_LAG: Duration = Duration::from_secs(3600);
 struct LoggedMembers {
     /// The member ids that the host has had.
     own: BTreeSet<String>,
-    /// The members whose admission the log confirms.
-    admitted: BTreeSet<String>,
+    /// The members whose admission the log confirms, each with the time at which it last does.
+    admitted: BTreeMap<String, String>,
     /// The time of each removal.
     removed: BTreeMap<String, String>,
     /// Whether a pruning has listed the members.
     is_listed: bool,
-    /// The time of the latest list of the members.
-    listed_at: String,
+    /// The times at which the log lists the members.
+    lists: BTreeSet<String>,
 }
 
 impl LoggedMembers {
@@ -34,19 +34,28 @@ impl LoggedMembers {
         let ids = || entry.objects.iter().cloned();
         if entry.is(Event::ClusterFounded) || entry.is(Event::ClusterCloned) {
             self.own.extend(ids());
-            self.admitted.extend(ids());
+            self.admit(ids(), &entry.time);
         } else if entry.is(Event::ClusterJoined) {
             self.own.extend(ids());
         } else if entry.is(Event::MemberApproved) || entry.is(Event::MemberRemoved) {
-            self.admitted.extend(ids());
+            self.admit(ids(), &entry.time);
         }
-        if (entry.is(Event::AuditPruned) || entry.is(Event::MemberRemoved))
-            && entry.detail(details::MEMBERS).is_some()
-        {
+        let may_list =
+            [Event::AuditPruned, Event::MemberRemoved, Event::Checkpoint].iter().any(|one| entry.is(*one));
+        if may_list && entry.detail(details::MEMBERS).is_some() {
             self.own.extend(entry.list(details::MEMBER).map(str::to_owned));
-            self.admitted.extend(entry.list(details::MEMBERS).map(str::to_owned));
+            self.admit(entry.list(details::MEMBERS).map(str::to_owned), &entry.time);
             self.is_listed |= entry.is(Event::AuditPruned);
-            self.listed_at = entry.time.clone().max(std::mem::take(&mut self.listed_at));
+            self.lists.insert(entry.time.clone());
+        }
+    }
+
+    fn admit(&mut self, ids: impl Iterator<Item = String>, time: &str) {
+        for id in ids {
+            let latest = self.admitted.entry(id).or_default();
+            if time > latest.as_str() {
+                time.clone_into(latest);
+            }
         }
     }
 }
@@ -80,25 +89,25 @@ pub(super) fn check(
             doubts.add(DoubtReason::MissingEntries, message);
         }
     }
-    let admitted: BTreeSet<&str> =
-        memberships.iter().flat_map(|log| &log.admitted).map(String::as_str).collect();
-    // Otherwise only the logs tell who is a member.
-    let is_known = |id: &str| logs.has_all_members || admitted.contains(id);
-    let is_listed_since =
-        |time: &String| logs.has_all_members || memberships.iter().any(|log| log.listed_at >= *time);
-    for (_, (_, host)) in ends.iter().filter(|(id, _)| !is_known(id)) {
+    let admissions = || memberships.iter().flat_map(|log| &log.admitted);
+    for (_, (_, host)) in ends.iter().filter(|(id, _)| !admissions().any(|(one, _)| one == **id)) {
         let message =
             format!("{host} has joined a cluster, and the log of the member that admitted it is missing.");
         doubts.add(DoubtReason::MissingMember, message);
     }
+    // A member that no entry has named since the last list before the key's creation had left by then.
+    let lists = || memberships.iter().flat_map(|log| &log.lists);
+    let baseline = lists().filter(|time| ***time < *birth).max();
+    let admitted: BTreeSet<&str> =
+        admissions().filter(|(_, time)| Some(*time) >= baseline).map(|(id, _)| id.as_str()).collect();
     let mut until = newest;
     for id in admitted {
         let removal = memberships.iter().filter_map(|log| log.removed.get(id)).max();
         let problem = match (ends.get(id), removal) {
-            (_, Some(removal)) if **removal < *birth => (!is_listed_since(removal)).then(|| {
+            (_, Some(removal)) if **removal < *birth => lists().all(|time| time < removal).then(|| {
                 format!(
                     "Member {id} was removed by 0.6.0 or earlier, and may have admitted a member that these logs do not \
-                     name. The next `audit prune` lists the members."
+                     name. Export the logs again, from upgraded hosts."
                 )
             }),
             (None, None) => Some(format!("The log of member {id} is missing.")),

@@ -14,7 +14,7 @@ use strongroom_base::format::hex;
 use strongroom_base::hint::hint;
 use strongroom_files::system::TEMP_DIR_VARIABLE;
 use strongroom_model::audit::chain::{ChainVerifier, read_export_line};
-use strongroom_model::audit::{AuditEntry, Event, hash_line};
+use strongroom_model::audit::{AuditEntry, Event, details, hash_line};
 
 /// Consecutive entries of one host's log: one export, or what a host has sent.
 pub(super) struct Segment {
@@ -35,10 +35,9 @@ pub struct AuditLogs {
     /// For the entry that precedes each export, by its hash: the segment that contains it, once one does.
     predecessors: HashMap<String, Option<usize>>,
     uses: Spool,
-    /// All other entries, except checkpoints.
+    /// All other entries, except the checkpoints that list no members.
     history: Spool,
-    /// Whether a client has asked every current member for its log.
-    pub has_all_members: bool,
+
     pub doubts: Doubts,
 }
 
@@ -58,7 +57,7 @@ impl AuditLogs {
             predecessors: HashMap::new(),
             uses: Spool::new()?,
             history: Spool::new()?,
-            has_all_members: false,
+
             doubts: Doubts::default(),
         })
     }
@@ -137,7 +136,7 @@ impl SegmentReader<'_> {
         }
         let spool = match entry.is(Event::Use) {
             true => &mut logs.uses,
-            false if entry.is(Event::Checkpoint) => return Ok(()),
+            false if entry.is(Event::Checkpoint) && entry.detail(details::MEMBERS).is_none() => return Ok(()),
             false => &mut logs.history,
         };
         spool.append(self.index, line).map_err(build_spool_error)

@@ -13,6 +13,7 @@
 
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry, format_audit_timestamp};
 use crate::policy::{Operation, may_manage};
+use crate::pruning::with_membership;
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::AUDIT_KEY_FIELD;
 use crate::records::user_keys;
@@ -75,6 +76,9 @@ impl WriteAuditLog for WriteTransaction<'_> {
     fn append_checkpoint(&mut self, actor: Option<&Arc<Login>>) -> Result<()> {
         let seed = audit_key_seed(&self.token_record()?.1)?;
         let entry = PendingAuditEntry::checkpoint(&seed, &self.token_id().to_string(), &self.audit_tip())?;
+        // Somebody's checkpoint ends an export, whose reader must know which other logs exist.
+        let is_of_cluster = actor.is_some() && self.member_id().is_some();
+        let entry = if is_of_cluster { with_membership(self, entry)? } else { entry };
         append_without_checkpoint(self, entry.with_actor(actor.map(|login| login.audit_principal())))
     }
 }
