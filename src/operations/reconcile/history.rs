@@ -218,6 +218,11 @@ impl KeyHistory {
             Some((DoubtReason::Wrapped, "The key was wrapped, and so left the token,"))
         } else if entry.is(Event::ReplicatedOut) && is_named && what != Some("restrictions") {
             Some((DoubtReason::Replicated, "The key was replicated to a clone"))
+        } else if entry.is(Event::ReplicatedIn) && is_named && what != Some("restrictions") {
+            Some((
+                DoubtReason::Replicated,
+                "The key, of which a clone may have made further versions, came from that clone",
+            ))
         } else if entry.is(Event::CloneApproved) && is_after_birth {
             Some((DoubtReason::Replicated, "A clone was allowed to copy the whole token"))
         } else if entry.is(Event::Restore) && is_named {

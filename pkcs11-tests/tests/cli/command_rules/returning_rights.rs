@@ -166,3 +166,20 @@ fn a_damaged_user_gets_the_keys_of_the_backup_although_the_password_was_changed(
     ));
     assert!(signs(&sandbox, ""));
 }
+
+#[test]
+fn a_version_from_a_clone_keeps_its_key_from_being_accounted_for() {
+    let sandbox = back_up_after(
+        "strongroom key create release --audit-use; strongroom key export release >release.pem",
+    );
+    let reconcile = "strongroom audit reconcile release.pem f";
+    sandbox.output(reconcile);
+    sandbox.output(
+        "strongroom --slot 1 key rotate release --retire-now
+        STRONGROOM_DESTINATION_PIN=user-1234 strongroom --slot 1 key replicate release --to-slot 0
+        strongroom crypto sign release f",
+    );
+    let run = sandbox.run(reconcile);
+    assert!(!run.succeeded, "{}", run.text());
+    assert_contains(&run.text(), "came from that clone");
+}
