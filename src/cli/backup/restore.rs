@@ -42,7 +42,8 @@ pub(crate) struct Restore {
     #[arg(long)]
     dry_run: bool,
     /// Merge into this host's running cluster: missing records are replicated to all members. Newer records are kept,
-    /// and destroyed ones stay destroyed unless --only-user or --only-key names them.
+    /// and destroyed ones stay destroyed unless --only-user or --only-key names them. What the backup's cluster had deleted
+    /// is deleted here too.
     #[arg(long, conflicts_with = "new_cluster")]
     merge: bool,
     /// Restore as a standalone token. `cluster create` can then start a new cluster from it.
@@ -52,8 +53,8 @@ pub(crate) struct Restore {
     /// them trust this host.
     #[arg(long, requires = "new_cluster", conflicts_with_all = ["merge", "only_user", "only_key", "only_version"])]
     with_clients: bool,
-    /// With --merge: also restore records that no member of this cluster wrote. They may have been destroyed before the
-    /// cluster was formed.
+    /// With --merge: also take the records and deletions that no member of this cluster wrote, such as a clone's. Those
+    /// records may have been destroyed before the cluster was formed.
     #[arg(long, requires = "merge", conflicts_with_all = ["only_user", "only_key", "only_version"])]
     with_unknown: bool,
     /// Restore a partial backup although it may lack a lock, suspension, revocation, deletion or the officers' quorum.

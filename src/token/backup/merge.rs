@@ -428,8 +428,16 @@ impl MergeWriter<'_> {
             return if is_taken { change.apply_remote(row).map(|()| true) } else { Ok(false) };
         }
         let existed = local.is_some();
+        let local_class = local.as_ref().map(|local| RecordClass::of(&local.record.header));
+        let account = match (class, local_class) {
+            (RecordClass::Tombstone, Some(RecordClass::User | RecordClass::Auditor)) => change.user(id)?,
+            _ => None,
+        };
         let count = match (importer.import(change, row, false)?, existed) {
             (ImportOutcome::Imported, true) if class == RecordClass::Tombstone => {
+                let is_object = local_class == Some(RecordClass::Object);
+                restored.notices.dropped.extend(is_object.then(|| id.to_string()));
+                restored.notices.dropped_users.extend(account.map(|account| account.name));
                 &mut restored.merged.removed
             }
             (ImportOutcome::Imported, true) => &mut restored.merged.updated,

@@ -184,7 +184,7 @@ pub(super) fn report_merge(restored: &RestoreOutcome) -> RestoreReport {
         ),
         (
             unknown,
-            "were not written by a member of this cluster, and were skipped; --with-unknown includes them.",
+            "were not written by a member of this cluster, and were skipped; --with-unknown includes them, also deletions.",
         ),
         (
             *left_out,

@@ -305,3 +305,25 @@ fn a_key_that_the_cluster_has_destroyed_does_not_return_as_a_version_of_the_clon
         assert_eq!(found.len(), usize::from(is_deleted_at_both));
     }
 }
+
+#[test]
+fn a_merge_names_the_keys_and_users_that_it_deletes() {
+    let (fixture, (_directory, config)) = (BackupFixture::new(), create_empty_host());
+    let here = Site::with_key(&fixture, make_aes_key("k", true));
+    create_cluster(&here.token);
+    let there = here.clone_into(config);
+    let id = find_object_id(&here.token, &here.login, "k");
+    there.token.destroy(there.access(), there.key("k")).unwrap();
+    there.token.delete_user(read_write_access(&log_in_officer(&there.token)), "bob", true).unwrap();
+    let file = fixture.back_up(&there.token);
+    for dry_run in [true, false] {
+        let merge = RestoreOptions {
+            include_unknown: true,
+            dry_run,
+            ..restore_options_for(ClusterRestoreMode::Merge)
+        };
+        let notices =
+            fixture.restore_with_options(&here.token, &file, RestoreScope::Whole, merge).unwrap().notices;
+        assert_eq!((notices.dropped, notices.dropped_users), (vec![id.to_string()], vec!["bob".to_owned()]));
+    }
+}
