@@ -31,7 +31,7 @@ mod members;
 mod races;
 mod replicate;
 pub(crate) mod reset;
-mod rotation;
+pub(crate) mod rotation;
 mod seal;
 mod second_factor;
 mod session_copies;

@@ -277,17 +277,16 @@ impl Token {
                         return Err(Error::FunctionFailed
                             .because("the backup file was replaced while it was being read"));
                     }
+                    let row = store
+                        .reencrypt_for_current_epoch(row, |record| read_state.check.decrypt_body(record))?;
                     if RecordClass::of(&row.record.header) == RecordClass::Object
-                        && destroyed_keys.find(&*store, row).is_some()
+                        && destroyed_keys.find(&*store, &row).is_some()
+                        && !restrictions::is_public_key(&store, &row)?
                     {
                         writer.restored.merged.destroyed += 1;
                         return Ok(());
                     }
-                    writer.queue_record(
-                        store.reencrypt_for_current_epoch(row, |record| {
-                            read_state.check.decrypt_body(record)
-                        })?,
-                    )
+                    writer.queue_record(row)
                 }
                 _ => Ok(()),
             })?;

@@ -51,10 +51,7 @@ impl ImportOutcome {
             ImportOutcome::LocalIsNewer => Some(build_prohibited_error(
                 "the destination token has a newer version of this record, which is kept: repeat your change there",
             )),
-            ImportOutcome::Destroyed => Some(build_prohibited_error(
-                "the record was destroyed at the destination, and replication does not recreate it: to restore it \
-                 by name, run `strongroom backup restore --merge` at the destination",
-            )),
+            ImportOutcome::Destroyed => Some(build_destroyed_error()),
             ImportOutcome::Imported | ImportOutcome::Unchanged | ImportOutcome::Rejected(_) => None,
         }
     }
@@ -62,6 +59,13 @@ impl ImportOutcome {
 
 fn build_prohibited_error(reason: impl std::fmt::Display) -> Error {
     Error::ActionProhibited.because(reason)
+}
+
+fn build_destroyed_error() -> Error {
+    build_prohibited_error(
+        "the record was destroyed at the destination, and replication does not recreate it: to restore it by name, run \
+         `strongroom backup restore FILE --merge` at the destination, with --only-key or --only-user",
+    )
 }
 
 fn build_other_quorum_error(what: &str) -> Error {
@@ -177,6 +181,11 @@ impl Token {
             .map(|id| self.prepare_copy(&transfer, access, destination, *id))
             .collect::<Result<Vec<_>>>()?;
         let outcomes: Vec<_> = copies.iter().map(|copy| copy.result).collect();
+        // Without any of its private versions, the public ones would only make the key seem to be there.
+        let mut private = copies.iter().filter(|copy| copy.row.record.header.owner != Id::NONE).peekable();
+        if private.peek().is_some() && private.all(|copy| copy.result == ImportOutcome::Destroyed) {
+            return Err(build_destroyed_error());
+        }
         let restriction_rows = restrictions::load_restrictions_rows(&*transfer.source.store)?;
         let delivery = transfer.plan_delivery(&copies, &restriction_rows)?;
         if delivery.copied.is_empty() && delivery.restricted.is_empty() {
@@ -495,7 +504,7 @@ impl CloneTransfer<'_> {
         let at_source = restrictions::load_for_series(source, series)?.unwrap_or_default();
         for deleted in restrictions::list_deletions_of_absent_key(destination, series, &at_source)? {
             if source.load(RecordKind::Gone, deleted)?.is_none() {
-                return Ok(true);
+                return Ok(!restrictions::is_public_key(destination, version)?);
             }
         }
         Ok(false)

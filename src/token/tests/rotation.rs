@@ -13,7 +13,7 @@ fn log_in_user(token: &Token, name: &str) -> Arc<Login> {
 }
 
 /// Generates a P-256 key pair as C_GenerateKeyPair does, and returns the public and private handles.
-pub(super) fn generate_key_pair(token: &Token, login: &Arc<Login>, label: &str) -> (Handle, Handle) {
+pub(crate) fn generate_key_pair(token: &Token, login: &Arc<Login>, label: &str) -> (Handle, Handle) {
     let curve = strongroom_crypto::Curve::P256.oid_der().to_vec();
     generate_pair_of_type(token, login, label, CKK_EC, vec![(CKA_EC_PARAMS, Value::Bytes(curve))])
 }

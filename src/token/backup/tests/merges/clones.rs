@@ -327,3 +327,29 @@ fn a_merge_names_the_keys_and_users_that_it_deletes() {
         assert_eq!((notices.dropped, notices.dropped_users), (vec![id.to_string()], vec!["bob".to_owned()]));
     }
 }
+
+#[test]
+fn a_replication_judges_a_destroyed_pair_by_its_private_half() {
+    use crate::ImportOutcome::Imported;
+    for keeps_private_key in [false, true] {
+        let (fixture, (_directory, config)) = (BackupFixture::new(), create_empty_host());
+        let here = Site::of(fixture.token_fixture.open_token());
+        let (_, private) = crate::tests::rotation::generate_key_pair(&here.token, &here.login, "k");
+        let there = here.clone_into(config);
+        let find = |site: &Site, class| {
+            let template =
+                [label_template("k"), vec![(cryptoki_sys::CKA_CLASS, Value::Ulong(class))]].concat();
+            site.token.find(site.access(), &template).unwrap()[0]
+        };
+        let classes = [cryptoki_sys::CKO_PUBLIC_KEY, cryptoki_sys::CKO_PRIVATE_KEY];
+        for class in &classes[..if keeps_private_key { 1 } else { 2 }] {
+            there.token.destroy(there.access(), find(&there, *class)).unwrap();
+        }
+        here.token.rotate_routinely(here.access(), private).unwrap();
+        let new_pair = classes.map(|class| find(&here, class));
+        let replication = here.token.replicate(here.access(), &new_pair, &there.token, there.access());
+        let expected =
+            if keeps_private_key { Ok(vec![Imported, Imported]) } else { Err(Error::ActionProhibited) };
+        assert_eq!(replication.map(|done| done.outcomes), expected);
+    }
+}
