@@ -217,8 +217,9 @@ fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
     })?;
     if let Some(file) = &rotated.set_aside {
         queue_notice(format!(
-            "The old secret is kept in {}. Other tokens that use the same file, and earlier copies of this token, still \
-             need it. Delete it if there are none.",
+            "The old secret is kept in {}. It opens earlier copies of this token, so guard it like the new one. Any other \
+             token that used the same file no longer opens: name the kept file in its configuration. Delete the file when \
+             nothing needs it.",
             file.display()
         ));
         warn_of_hard_links(context);
@@ -236,5 +237,7 @@ fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
     };
     let sentence = format!("Seal {} replaces {gone}: {what}.", rotated.number);
     let data = json!({ "number": rotated.number, "removed": rotated.removed, "new_key": rotated.new_key });
-    Ok(Output::message(sentence, data))
+    let output = Output::message(sentence, data);
+    let kept = rotated.set_aside.iter().map(|file| file.display().to_string());
+    Ok(kept.fold(output, |output, file| output.with("set_aside", file.into())))
 }

@@ -7,6 +7,10 @@ use std::io::Read;
 use std::path::Path;
 use zeroize::Zeroizing;
 
+/// The first line of a seal key's file.
+pub const SEAL_KEY_HEADER: &str =
+    "# Strongroom seal key. Whoever has this and the token's file can try passwords. Keep a copy.\n";
+
 /// How much of a file is examined. Comments may precede a recovery key.
 const EXAMINED_BYTES: usize = 4096;
 
@@ -31,6 +35,8 @@ fn recognize_line(line: &[u8]) -> Option<&'static str> {
         Some("a recovery key")
     } else if is_followed_by_digit(APPROVER_KEY_PREFIX.as_bytes()) {
         Some("an approver's key")
+    } else if line == SEAL_KEY_HEADER.trim_end().as_bytes() {
+        Some("a seal key")
     } else if generated_password::is_generated(line) || generated_password::split_user(line).is_some() {
         Some("a generated password")
     } else {

@@ -294,7 +294,7 @@ pub(crate) fn resolve(
     }
 }
 
-pub(crate) fn choose_unused_name(path: &Path) -> PathBuf {
+fn choose_unused_name(path: &Path) -> PathBuf {
     let mut number = 1;
     loop {
         let name = sidecar_path(path, &format!(".set-aside-{number}"));

@@ -9,11 +9,11 @@
 use super::connection::io_error;
 use super::new_file::{copy_owner, create_directory, grant_group_access};
 use crate::Draft;
-use crate::leftover_wal::choose_unused_name;
+
 use rustix::fs::OFlags;
-use std::ffi::OsString;
+
 use std::fs;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use strongroom_base::directory::{Location, locate, require_regular};
@@ -23,9 +23,7 @@ use strongroom_crypto::{Secret, argon2id, derive};
 use strongroom_model::config::{
     PassphraseSource, SealConfig, parse_password_file, read_small, trim_line_endings,
 };
-
-const KEY_FILE_HEADER: &str =
-    "# Strongroom seal key. Whoever has this and the token's file can try passwords. Keep a copy.\n";
+use strongroom_model::secret_file::SEAL_KEY_HEADER;
 
 /// The kind of secret that unlocks a token file: a key or a passphrase. The discriminant is stored in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -223,9 +221,9 @@ fn decode_hex(line: &[u8]) -> Option<Secret> {
 
 /// Formats the contents of a key file.
 fn format_key_file(key: &Secret) -> Secret {
-    let mut text = Secret::zeroed(KEY_FILE_HEADER.len() + 65);
-    let (head, digits) = text.split_at_mut(KEY_FILE_HEADER.len());
-    head.copy_from_slice(KEY_FILE_HEADER.as_bytes());
+    let mut text = Secret::zeroed(SEAL_KEY_HEADER.len() + 65);
+    let (head, digits) = text.split_at_mut(SEAL_KEY_HEADER.len());
+    head.copy_from_slice(SEAL_KEY_HEADER.as_bytes());
     for (pair, byte) in digits.as_chunks_mut::<2>().0.iter_mut().zip(key.iter()) {
         let hex = b"0123456789abcdef";
         pair.copy_from_slice(&[hex[usize::from(byte >> 4)], hex[usize::from(byte & 15)]]);
@@ -261,8 +259,10 @@ fn write_temp_file(temp_path: &Path, text: &[u8], owner_from: Option<&Path>) -> 
 /// removed on drop unless it was installed.
 pub(crate) struct StagedSealKey {
     pub material: Secret,
-    set_aside_name: OsString,
     draft: Draft,
+    /// A copy of the old file, which is kept because other tokens may use the same file.
+    old_copy: Draft,
+    set_aside: PathBuf,
     /// Declared after the draft, whose path leads through its descriptor.
     target: Location,
 }
@@ -291,39 +291,61 @@ impl StagedSealKey {
         };
         // Resolve symlinks, so that the key file itself is replaced rather than a link to it.
         let target = locate(path).map_err(|e| build_unreadable_key_error(path, &e))?;
-        let set_aside_name =
-            choose_unused_name(&target.pinned_path()).file_name().unwrap_or_default().to_owned();
+        let path = target.pinned_path();
+        let (draft, old_copy) = (Draft::beside(&path), Draft::beside(&path));
         let successor =
-            StagedSealKey { material, set_aside_name, draft: Draft::beside(&target.pinned_path()), target };
-        successor.write_staged_file(&text).map_err(|e| io_error(&successor.target.path(), &e))?;
+            StagedSealKey { material, draft, old_copy, set_aside: choose_set_aside_path(&path), target };
+        successor.write_drafts(&text).map_err(|e| io_error(&successor.target.path(), &e))?;
         Ok(successor)
     }
 
-    /// Writes the temporary file, with the same owner, group and mode as the file that it replaces. Root may be doing
-    /// this in another account's directory, so both files are held open.
-    fn write_staged_file(&self, text: &[u8]) -> std::io::Result<()> {
+    /// Root may be doing this in another account's directory, so all files are held open.
+    fn write_drafts(&self, text: &[u8]) -> std::io::Result<()> {
         let old = require_regular(self.target.open(OFlags::RDONLY | OFlags::NONBLOCK, 0)?)?;
-        let new = write_temp_file(&self.draft.0, text, None)?;
+        let mut old_text = Secret::zeroed(old.metadata()?.len().min(MAX_KEPT_BYTES) as usize);
+        (&old).read_exact(&mut old_text)?;
+        StagedSealKey::write_like(&old, &self.old_copy, &old_text)?;
+        StagedSealKey::write_like(&old, &self.draft, text)
+    }
+
+    /// Writes a draft with the same owner, group and mode as `old`.
+    fn write_like(old: &fs::File, draft: &Draft, text: &[u8]) -> std::io::Result<()> {
+        let new = write_temp_file(&draft.0, text, None)?;
         let (existing, made) = (old.metadata()?, new.metadata()?);
         if (made.uid(), made.gid()) != (existing.uid(), existing.gid()) {
             fchown(&new, Some(existing.uid()), Some(existing.gid()))?;
         }
-        crate::copy_acl(&old, &new)?;
+        crate::copy_acl(old, &new)?;
         new.set_permissions(fs::Permissions::from_mode(existing.mode() & 0o777))?;
         new.sync_all()
     }
 
-    /// Atomically and durably replaces the old file with the staged one. The old one gets another name, because other
-    /// tokens may use the same file.
+    /// Keeps the old file's copy, and then atomically and durably replaces that file with the staged one.
     pub(crate) fn install(&self) -> Result<()> {
-        let path = self.target.pinned_path();
-        fs::hard_link(&path, path.with_file_name(&self.set_aside_name))
-            .and_then(|()| self.draft.replace(&path))
+        self.old_copy
+            .link(&self.set_aside)
+            .and_then(|()| self.draft.replace(&self.target.pinned_path()))
             .map_err(|e| io_error(&self.target.path(), &e))
     }
 
     /// Returns where [`StagedSealKey::install`] keeps the old file.
     pub(crate) fn set_aside_path(&self) -> PathBuf {
-        self.target.path().with_file_name(&self.set_aside_name)
+        self.target.path().with_file_name(self.set_aside.file_name().unwrap_or_default())
+    }
+}
+
+/// No key or passphrase is read from a longer file.
+const MAX_KEPT_BYTES: u64 = 1 << 20;
+
+/// Returns an unused name with the same extension, so that rules which exclude `*.seal` from copies apply to it too.
+fn choose_set_aside_path(path: &Path) -> PathBuf {
+    let mut number = 1;
+    loop {
+        let name = path.with_extension(format!("set-aside-{number}"));
+        let name = name.with_added_extension(path.extension().unwrap_or_default());
+        if name.symlink_metadata().is_err() {
+            return name;
+        }
+        number += 1;
     }
 }

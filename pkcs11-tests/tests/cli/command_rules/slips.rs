@@ -252,8 +252,9 @@ fn the_rotation_of_a_shared_seal_key_leaves_the_other_token_its_key() {
     fixture().copy().output(
         "mkdir copy; cp config.toml token.db copy/; ln -s ../token.seal copy/token.seal
         sed -i 's|^path.*|path = \"token.db\"|' copy/config.toml
-        strongroom --config copy/config.toml seal rotate 2>&1 | grep \"kept in $PWD/token.seal.set-aside-1\"
-        mv token.seal.set-aside-1 token.seal; strongroom crypto sign site data",
+        strongroom --config copy/config.toml seal rotate 2>&1 | grep \"kept in $PWD/token.set-aside-1.seal\"
+        if strongroom --config copy/config.toml crypto sign site data --out token.set-aside-1.seal; then exit 1; fi
+        [ $(stat -c %h token.set-aside-1.seal) = 1 ]; mv token.set-aside-1.seal token.seal; strongroom crypto sign site data",
     );
 }
 
