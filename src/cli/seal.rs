@@ -168,7 +168,8 @@ fn remove_seal(context: &mut Context, number: u32, force: bool) -> CommandResult
         let failure = map_user_change_error(context, error, &format!("Seal {number} was not removed"));
         match code {
             Code::ActionProhibited => failure.hint(
-                "add another seal first; --force removes the seal in use, but never the last intact one.",
+                "add another seal, and name it in the configuration of every program first. --force removes the seal in use \
+                 anyway, after which this configuration no longer opens the token. The last intact seal is never removed.",
             ),
             Code::ArgumentsBad => failure.hint("run `strongroom seal status` to see the existing seals."),
             _ => failure,

@@ -272,8 +272,8 @@ pub(crate) fn resolve(
             let alone = connection::open_without_locks(token, false)?;
             if key_slot::unseal(&alone, config).is_err() {
                 return Err(Error::FunctionFailed.because(format_args!(
-                    "the seal key belongs to the WAL, and would not open {} without it: copy that file from the same \
-                     source too, or put its own seal key back",
+                    "the seal key belongs to the WAL, and would not open {} without it: put that file's own seal key back, \
+                     which `seal rotate` may have kept beside the new one. Replacing that file would lose its keys and suspensions",
                     token.display()
                 )));
             }

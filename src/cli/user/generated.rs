@@ -84,7 +84,8 @@ impl PasswordFile<'_> {
         };
         if file.exists() && !read_small(file).map(parse_password_file).is_ok_and(is_current) {
             return Err(failure!(
-                "{name} holds something other than the password with which {user} has logged in; nothing was changed."
+                "{name} may be the only copy of another secret, because it lacks the password that {user} has just given; \
+                 nothing was changed."
             )
             .hint("specify another file, or rename that one."));
         }

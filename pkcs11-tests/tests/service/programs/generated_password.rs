@@ -119,9 +119,9 @@ fn no_failure_loses_a_password() {
     );
     assert!(!path("ap.new").exists());
     for (file, cause) in [
-        (path("lines"), "something other than the password"),
-        (path("app"), "something other than the password"),
-        (path("left.new"), "something other than the password"),
+        (path("lines"), "the only copy of another secret"),
+        (path("app"), "the only copy of another secret"),
+        (path("left.new"), "the only copy of another secret"),
         (path("token.db"), "was not overwritten"),
         (path("missing/pin"), "directory does not exist"),
         (path("left"), "remains from an earlier attempt"),
