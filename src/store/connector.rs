@@ -69,6 +69,7 @@ impl Connector {
     pub(crate) fn open(config: &SlotConfig) -> Result<(Connector, ReadConnection)> {
         location::check_location_is_safe(config)?;
         let mut connector = Connector::for_slot(config);
+        leftover_wal::check_none_beside_link(&config.path, &connector.resolved_path)?;
         for _ in 0..MAX_OPEN_ATTEMPTS {
             let reader = connector.reader().map_err(|error| match error.code() {
                 Code::TokenNotRecognized | Code::DeviceRemoved => error,

@@ -8,7 +8,9 @@
 use super::connection::{self, OpenError, io_error, read_meta, sql_error};
 use super::digest::StateRow;
 use super::encryption::{StoreKeys, decrypt_audit_line};
+
 use super::inspection::InspectedFile;
+use super::location::file_id;
 use super::reader::{WAL_SUFFIX, access_error, is_wal_empty, sidecar_path};
 use super::{Draft, audit_table, change_log, key_slot, lineage, location, sync_parent_directory, verify};
 use rusqlite::Connection;
@@ -33,6 +35,24 @@ pub(crate) enum WalState {
     Current,
     /// A process has left the WAL, and it may be applied.
     LeftOver,
+}
+
+/// Fails if the token file was replaced by a symbolic link, and its filled WAL was left beside that link. SQLite looks only
+/// beside the link's `target`.
+pub(crate) fn check_none_beside_link(link: &Path, target: &Path) -> Result<()> {
+    let [left, used] = [link, target].map(|token| sidecar_path(token, WAL_SUFFIX));
+    let is_used = || file_id(&left).is_ok_and(|left| file_id(&used).is_ok_and(|used| left == used));
+    if !link.is_symlink() || !fs::metadata(&left).is_ok_and(|wal| wal.len() > 0) || is_used() {
+        return Ok(());
+    }
+    let reason = format!(
+        "{} may hold the token's newest changes, but is not beside the file to which {} leads. Stop the token's programs, \
+         and move it to {} unless a filled file has that name. To give up its keys and suspensions, rename it instead",
+        left.display(),
+        link.display(),
+        used.display()
+    );
+    Err(location::report_setup_error(Error::TokenNotRecognized, reason))
 }
 
 /// Returns `TokenNotRecognized`, with the command that helps, if the WAL is foreign.

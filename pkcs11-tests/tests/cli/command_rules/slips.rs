@@ -280,3 +280,17 @@ fn an_rsa_key_is_not_limited_to_signing_in_silence() {
     let neither = fixture().copy().run(&format!("{} 2>/dev/null; {}", turn_off("sign"), turn_off("decrypt")));
     assert!(neither.succeeded && !neither.stderr.contains("Warning"), "{}", neither.text());
 }
+
+#[test]
+fn a_wal_that_was_left_beside_a_link_is_not_ignored() {
+    let sandbox = fixture().copy();
+    sandbox.output(
+        "strongroom serve --socket socket 2>log & service=$!
+        until [ -S socket ]; do sleep 0.1; done
+        printf '[[slot]]\\nservice = \"unix:socket\"\\n' >client.toml; strongroom --config client.toml key suspend site
+        kill -9 $service; wait $service || [ -s token.db-wal ]
+        mkdir disk; mv token.db disk/; ln -s disk/token.db .",
+    );
+    assert_contains(&sandbox.run("strongroom key list").stderr, "is not beside the file");
+    assert_contains(&sandbox.output("mv token.db-wal disk/; strongroom key list site"), "suspended");
+}
