@@ -46,7 +46,8 @@ pub(crate) struct SetAttribute {
     /// The attribute to change, such as label, extractable or trusted. The prefix CKA_ is optional.
     #[arg(long)]
     name: String,
-    /// The new value: true or false, text, hex with a 0x prefix, or a date (2030-12-31).
+    /// The new value: true or false, text, hex with a 0x prefix, or a date (2030-12-31). Most usages, such as sign, cannot
+    /// be turned on again. `key suspend` pauses a key.
     #[arg(long, allow_hyphen_values = true)]
     value: String,
     /// The key class, if several keys have that name [default: private or secret; an officer: public].
@@ -233,6 +234,9 @@ fn format_for_people(kind: AttributeType, value: &Value) -> String {
     }
 }
 
+const USAGE_STAYS_OFF: &str = "Most usages cannot be turned on again, not even by a restore. If this was a mistake, its owner \
+    can undo it with `wrap_and_decrypt = true` in [slot.allow], which exposes unwrapped and derived keys while it is set.";
+
 impl Run for SetAttribute {
     fn run(&self, context: &mut Context) -> CommandResult {
         let wanted = parse(&self.name, &self.value).map_err(|text| usage!("{text}."))?;
@@ -310,6 +314,9 @@ Code::KeyChanged => build_rotated_key_error(&self.key),
             && read_attribute(&session, key, CKA_TRUSTED).is_ok_and(|value| value == Value::Bool(true))
         {
             warn_of_trust(&session, Some(key), &self.key);
+        }
+        if USAGES.contains(&wanted.0) && wanted.1 == Value::Bool(false) {
+            queue_notice(USAGE_STAYS_OFF.into());
         }
         if matches!(wanted, (CKA_SIGN | CKA_DECRYPT, Value::Bool(false))) {
             warn_of_raw_rsa(&session, key, &self.key);

@@ -294,3 +294,16 @@ fn a_wal_that_was_left_beside_a_link_is_not_ignored() {
     assert_contains(&sandbox.run("strongroom key list").stderr, "is not beside the file");
     assert_contains(&sandbox.output("mv token.db-wal disk/; strongroom key list site"), "suspended");
 }
+
+#[test]
+fn a_usage_that_was_turned_off_by_mistake_returns_as_the_command_says() {
+    let sandbox = fixture().copy();
+    let set = |value| format!("strongroom key set-attribute site --name sign --value {value}");
+    assert_contains(&sandbox.run(&set(false)).stderr, "`wrap_and_decrypt = true` in [slot.allow]");
+    assert!(!sandbox.run(&set(true)).succeeded);
+    sandbox.output(&format!(
+        "printf '[[slot]]\\npath = \"token.db\"\\nallow.wrap_and_decrypt = true\\n' >once.toml; {} --config once.toml
+        strongroom crypto sign site data",
+        set(true)
+    ));
+}
