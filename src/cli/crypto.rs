@@ -12,7 +12,7 @@ use crate::parameters::Parameters;
 use batch::ListOptions;
 #[cfg(feature = "fuzzing")]
 pub(crate) use batch::fuzzing;
-use cryptoki_sys::{CKK_RSA, CKO_PRIVATE_KEY};
+use cryptoki_sys::CKK_RSA;
 use key_choice::KeyChoice;
 use serde_json::{Value as Json, json};
 use std::path::PathBuf;
@@ -28,12 +28,14 @@ use strongroom_files::output::FileSensitivity;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, ParamShape, Params};
 use strongroom_model::token::Role;
-use strongroom_operations::crypto::default_mechanism::{FoundKey, InputKind, MechanismChoice};
+use strongroom_operations::crypto::default_mechanism::{
+    FoundKey, InputKind, MechanismChoice, has_decrypting_half,
+};
 use strongroom_operations::crypto::input::InputSource;
 use strongroom_operations::crypto::signature::{self, SignatureFormat};
 use strongroom_operations::crypto::task::{self, CryptoTask, KeyUser, append_to_buffer};
 use strongroom_operations::crypto::{base64_text, versions};
-use strongroom_operations::key::find::find_paired_key;
+
 use strongroom_operations::key::names::argument;
 use strongroom_operations::parameters::find_mechanism;
 
@@ -172,7 +174,7 @@ impl OperationOptions {
         let mut sink = OutputSink::new(self, FileSensitivity::Public, true, context)?;
         if sink.replaces_input
             && task.profile.key_type == CKK_RSA
-            && find_paired_key(&task.session, task.key, CKO_PRIVATE_KEY)?.is_none()
+            && !has_decrypting_half(&task.session, task.key, mechanism)?
         {
             queue_notice(
                 "Warning: the ciphertext replaces the input, and you have no private key that decrypts it. If that key \

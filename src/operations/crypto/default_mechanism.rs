@@ -157,6 +157,16 @@ pub enum InputKind {
     Digest,
 }
 
+/// Returns whether the user has a private key that decrypts what this public key encrypts with `mechanism`.
+pub fn has_decrypting_half(session: &Session, public: u64, mechanism: &Mechanism) -> Result<bool, Failure> {
+    let Some(private) = crate::key::find::find_paired_key(session, public, CKO_PRIVATE_KEY)? else {
+        return Ok(false);
+    };
+    let allowed = read_key_profile(session, private)?.allowed;
+    Ok(session.attributes(private, [CKA_DECRYPT])? == [Ok(Value::Bool(true))]
+        && (allowed.is_empty() || allowed.contains(&mechanism.id)))
+}
+
 /// Like [`choose_for_key`], for a key whose profile was read already.
 pub(super) fn choose_for_profile(
     session: &Session,

@@ -245,6 +245,8 @@ fn encryption_in_place_for_a_deleted_key_is_not_silent() {
     for message in ["still verifies and encrypts", "no private key that decrypts it"] {
         check(&format!("strongroom key delete rsa --yes; {encrypt}"), true, message);
     }
+    let limit = "strongroom key set-attribute rsa --name decrypt --value false";
+    check(&format!("{limit}; {encrypt}"), true, "no private key that decrypts it");
 }
 
 #[test]
