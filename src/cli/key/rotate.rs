@@ -172,6 +172,14 @@ fn format_rotation_report(report: &RotationReport, is_closed: impl Fn() -> bool)
     if let NewVersionState::Active { replaces_active_version, .. } = report.state {
         output = output.append_line(describe_key_ids(report, replaces_active_version));
     }
+    if matches!(report.state, NewVersionState::Pending { .. })
+        && report.new.display_name.rsplit('.').next().is_some_and(|end| end.starts_with("next-"))
+    {
+        queue_notice(format!(
+            "Warning: the label {}.next is taken, perhaps by the public key of a cancelled rotation. Use {} for the new version.",
+            report.old.display_name, report.new.display_name
+        ));
+    }
     if report.is_suspended {
         output = output.append_line(hint!(
             "The new version is suspended. To resume it, run `strongroom key resume {display_name}`.",

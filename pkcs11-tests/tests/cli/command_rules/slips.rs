@@ -309,3 +309,9 @@ fn a_usage_that_was_turned_off_by_mistake_returns_as_the_command_says() {
         set(true)
     ));
 }
+
+#[test]
+fn a_rotation_says_that_the_usual_label_names_a_cancelled_version() {
+    let rotate = "strongroom key rotate rsa";
+    check(&format!("{rotate}; strongroom key delete rsa.next --yes; {rotate}"), true, "rsa.next is taken");
+}
