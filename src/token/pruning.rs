@@ -1,9 +1,9 @@
 //! Pruning of old audit entries, which is allowed only once they have been exported.
 
 use crate::audit::{AuditEntry, AuditTip, Event, PendingAuditEntry, hash_line};
-use crate::audit_log::WriteAuditLog;
 use crate::audit_log::entries::for_each_line;
 use crate::audit_log::read::matches_saved_log_tip;
+use crate::audit_log::{WriteAuditLog, with_membership};
 use crate::log_migration::Migration;
 use crate::records::login::check_login_valid;
 use crate::records::marks::Mark;
@@ -11,8 +11,8 @@ use crate::transaction::WriteDurability;
 use crate::{Access, Token, policy};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::acts;
-use strongroom_model::audit::{ExportProof, build_prune_error, details};
-use strongroom_store::{KnownDamage, ReadRecords, RecordKind, Store, WriteTransaction};
+use strongroom_model::audit::{ExportProof, build_prune_error};
+use strongroom_store::{KnownDamage, Store, WriteTransaction};
 
 /// The result of pruning the audit log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -173,17 +173,6 @@ fn digest_lines(store: &Store, last: u64) -> Result<[u8; 32]> {
         Ok(sequence < last)
     })?;
     Ok(digest)
-}
-
-/// Says whose log this is, and which other logs exist, because the entries that did may be pruned, or be in a removed member's log.
-pub(crate) fn with_membership(
-    change: &WriteTransaction<'_>,
-    entry: PendingAuditEntry,
-) -> Result<PendingAuditEntry> {
-    let members: Vec<_> =
-        change.list(RecordKind::Member)?.iter().map(|member| member.id.to_string()).collect();
-    let entry = entry.detail(details::MEMBERS, details::format_list(&members));
-    Ok(change.member_id().into_iter().fold(entry, |entry, own| entry.detail(details::MEMBER, own)))
 }
 
 /// Returns whether the log still contains the checkpoint `first` and the last exported entry. If so, the hash chain

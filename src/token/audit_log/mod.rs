@@ -13,7 +13,7 @@
 
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry, format_audit_timestamp};
 use crate::policy::{Operation, may_manage};
-use crate::pruning::with_membership;
+
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::AUDIT_KEY_FIELD;
 use crate::records::user_keys;
@@ -27,9 +27,10 @@ use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
+use strongroom_model::audit::details;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::Object;
-use strongroom_store::{ReadRecords, Store, WriteTransaction};
+use strongroom_store::{ReadRecords, RecordKind, Store, WriteTransaction};
 
 pub(crate) mod entries;
 mod key_details;
@@ -81,6 +82,17 @@ impl WriteAuditLog for WriteTransaction<'_> {
         let entry = if is_of_cluster { with_membership(self, entry)? } else { entry };
         append_without_checkpoint(self, entry.with_actor(actor.map(|login| login.audit_principal())))
     }
+}
+
+/// Says whose log this is, and which other logs exist, because the entries that did may be pruned, or be in a removed member's log.
+pub(crate) fn with_membership(
+    change: &WriteTransaction<'_>,
+    entry: PendingAuditEntry,
+) -> Result<PendingAuditEntry> {
+    let members: Vec<_> =
+        change.list(RecordKind::Member)?.iter().map(|member| member.id.to_string()).collect();
+    let entry = entry.detail(details::MEMBERS, details::format_list(&members));
+    Ok(change.member_id().into_iter().fold(entry, |entry, own| entry.detail(details::MEMBER, own)))
 }
 
 fn append_without_checkpoint(change: &mut WriteTransaction<'_>, entry: PendingAuditEntry) -> Result<()> {

@@ -8,10 +8,10 @@
 
 use crate::approvals::Authority;
 use crate::audit::{Event, PendingAuditEntry};
-use crate::audit_log::WriteAuditLog;
+use crate::audit_log::{WriteAuditLog, with_membership};
 use crate::cluster::directory::sign_after_removal;
 use crate::policy::Operation;
-use crate::pruning::with_membership;
+
 use crate::records::host;
 use crate::records::login::check_login_valid;
 use crate::records::member::{Member, load_members};
