@@ -24,7 +24,7 @@ use crate::policy::{self, Operation};
 use crate::record_import::{ImportOutcome, reason_to_skip};
 use crate::records::class::RecordClass;
 use crate::records::login::{check_login_valid, open_data_key};
-use crate::records::object::{record_owner, series_term};
+use crate::records::object::{list_index_scopes, load_version_headers, record_owner, series_term};
 use crate::records::user::{ReadUsers, User};
 use crate::records::{host, user_keys};
 use crate::resets::reset_key::ResetKey;
@@ -42,7 +42,7 @@ use strongroom_model::approval::{Act, acts};
 use strongroom_model::object::Object;
 use strongroom_model::object::family::ActiveVersion;
 use strongroom_model::token::{Handle, Role};
-use strongroom_store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store};
+use strongroom_store::{BodyKey, ReadRecords, Record, RecordKind, RecordRow, Store};
 
 impl ImportOutcome {
     /// Returns the error to report for this outcome if no other record was copied.
@@ -76,6 +76,10 @@ fn build_other_quorum_error(what: &str) -> Error {
 
 fn build_no_such_object_error(id: Id) -> Error {
     Error::ArgumentsBad.because(format_args!("there is no object {id}"))
+}
+
+fn find_owner(store: &Store, record: &Record) -> Result<Id> {
+    record_owner(record, |record| store.decrypt_body(record, BodyKey::Seal))
 }
 
 fn grantees(row: &RecordRow) -> impl Iterator<Item = Id> {
@@ -222,8 +226,7 @@ impl Token {
             .full_record(id)?
             .filter(|row| RecordClass::of(&row.record.header) == RecordClass::Object);
         let row = row.ok_or_else(|| build_no_such_object_error(id))?;
-        let owner =
-            record_owner(&row.record, |record| transfer.source.store.decrypt_body(record, BodyKey::Seal))?;
+        let owner = find_owner(&transfer.source.store, &row.record)?;
         let mut row = transfer.reencrypt_for_destination(&row)?;
         let private = row.record.header.owner != Id::NONE;
         for access in [access, destination] {
@@ -242,12 +245,9 @@ impl Token {
             }
         }
         let present = transfer.destination.store.full_record(id)?;
-        if let Some(present) = present.as_ref().filter(|row| row.record.header.kind == RecordKind::Object) {
-            // The object may have a different owner at the destination by now.
-            let owner = record_owner(&present.record, |record| {
-                transfer.destination.store.decrypt_body(record, BodyKey::Seal)
-            })?;
-            let private = present.record.header.owner != Id::NONE;
+        for version in transfer.list_versions_with_other_owners(&row)? {
+            let private = version.header.owner != Id::NONE;
+            let owner = find_owner(&transfer.destination.store, &version)?;
             policy::may_access_record(destination, Operation::Replicate, owner, private)?;
         }
         let is_distrusted = transfer.is_distrusted_copy(&row)?;
@@ -496,6 +496,26 @@ impl CloneTransfer<'_> {
             }
             known => Ok(known),
         }
+    }
+
+    /// Returns the destination's versions of this key that the source lacks, or knows under another owner. The source's
+    /// rotations and restrictions would apply to them, although their owners had no part in those.
+    fn list_versions_with_other_owners(&self, version: &RecordRow) -> Result<Vec<Record>> {
+        let (source, destination) = (&self.source.store, &*self.destination.store);
+        let series = find_first_version_id(source, version)?.unwrap_or(version.record.header.id);
+        let headers = load_version_headers(destination, &list_index_scopes(destination)?, series)?;
+        let mut versions = Vec::new();
+        for id in
+            headers.iter().map(|header| header.id).chain([version.record.header.id]).collect::<BTreeSet<_>>()
+        {
+            let Some(there) = destination.load(RecordKind::Object, id)? else { continue };
+            let here =
+                source.load(RecordKind::Object, id)?.map(|here| find_owner(source, &here)).transpose()?;
+            if here != Some(find_owner(destination, &there)?) {
+                versions.push(there);
+            }
+        }
+        Ok(versions)
     }
 
     fn is_key_destroyed_at_destination(&self, version: &RecordRow) -> Result<bool> {

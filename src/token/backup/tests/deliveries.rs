@@ -83,3 +83,20 @@ fn routine_rotations_and_their_replication_bring_back_no_right() {
         assert_eq!(here.replicate_to(&there).unwrap().regained, []);
     }
 }
+
+#[test]
+fn a_former_owner_replicates_no_version_into_the_key_of_its_new_owner() {
+    let (fixture, (_directory, config)) = (BackupFixture::new(), create_empty_host());
+    let here = Site::with_key(&fixture, make_aes_key("k", true));
+    let there = here.clone_into(config);
+    here.token.transfer(here.access(), here.key("k"), "bob").unwrap();
+    let token = fixture.token_fixture.open_token();
+    let bob = Site { login: log_in_user(&token, "bob"), token };
+    bob.token.rotate_routinely(bob.access(), bob.key("k")).unwrap();
+    for _ in 0..2 {
+        there.token.rotate_routinely(there.access(), there.key("k")).unwrap();
+    }
+    there.set("k", CKA_STRONGROOM_SUSPENDED, true).unwrap();
+    assert!(there.token.replicate(there.access(), &[there.key("k")], &here.token, here.access()).is_err());
+    assert!(encrypts(&bob, "k"));
+}
