@@ -432,6 +432,17 @@ impl MergeWriter<'_> {
             (RecordClass::Tombstone, Some(RecordClass::User | RecordClass::Auditor)) => change.user(id)?,
             _ => None,
         };
+        if let Some(account) = &account
+            && account.role == Role::Officer
+            && !change.salvage_users()?.any(|other| other.role == Role::Officer && other.header.id != id)
+        {
+            log::warn!(
+                "the backup's cluster has deleted {}, who stays as the only officer here",
+                account.name
+            );
+            restored.skipped += 1;
+            return Ok(false);
+        }
         let count = match (importer.import(change, row, false)?, existed) {
             (ImportOutcome::Imported, true) if class == RecordClass::Tombstone => {
                 let is_object = local_class == Some(RecordClass::Object);

@@ -353,3 +353,22 @@ fn a_replication_judges_a_destroyed_pair_by_its_private_half() {
         assert_eq!(replication.map(|done| done.outcomes), expected);
     }
 }
+
+#[test]
+fn a_merge_does_not_delete_the_only_officer() {
+    let (fixture, (_directory, config)) = (BackupFixture::new(), create_empty_host());
+    let here = Site::with_key(&fixture, make_aes_key("k", true));
+    create_cluster(&here.token);
+    let there = here.clone_into(config).token;
+    let first = log_in_officer(&there);
+    there.create_user(read_write_access(&first), "heir", Role::Officer, b"pw-heir").unwrap();
+    let heir = there.log_in(Role::Officer, Some("heir"), b"pw-heir").unwrap();
+    there.delete_user(read_write_access(&heir), &first.name, false).unwrap();
+    // The fixture backs up as an officer of that name.
+    there.create_user(read_write_access(&heir), &first.name, Role::Officer, OFFICER_PIN).unwrap();
+    let file = fixture.back_up(&there);
+    let merge = RestoreOptions { include_unknown: true, ..restore_options_for(ClusterRestoreMode::Merge) };
+    let merged = fixture.restore_with_options(&here.token, &file, RestoreScope::Whole, merge).unwrap();
+    assert_eq!(merged.notices.dropped_users, [] as [String; 0]);
+    log_in_officer(&here.token);
+}
