@@ -341,6 +341,14 @@ impl MergeWriter<'_> {
             for row in &batch {
                 if Self::write_record(change, &mut importer, row, &mut restored)? {
                     written.insert(row.record.header.id);
+                    if row.record.header.is_tombstone_of(RecordKind::User) {
+                        let owned = change
+                            .objects_owned_by(row.record.header.id)?
+                            .into_iter()
+                            .map(|object| object.id);
+                        let staying = owned.filter(|id| !self.deletions.contains(id));
+                        restored.notices.ownerless.extend(staying.map(|id| id.to_string()));
+                    }
                     audit_entry = audit_entry.object(row.record.header.id);
                 }
             }

@@ -21,6 +21,8 @@ pub struct RestoreNotices {
     pub dropped: Vec<String>,
     /// The names of the accounts that the restore removed because they are not in the backup.
     pub dropped_users: Vec<String>,
+    /// The private objects that stay in the token although a merge has deleted their owner.
+    pub ownerless: Vec<String>,
     /// Restored users whom an officer has locked.
     pub locked: Vec<String>,
     /// Restored objects from which an officer has withdrawn trust (`CKA_TRUSTED`).

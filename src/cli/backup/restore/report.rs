@@ -275,6 +275,7 @@ fn add_notice_fields(output: Output, notices: &RestoreNotices) -> Output {
         keys,
         dropped,
         dropped_users,
+        ownerless,
         locked,
         untrusted,
         suspended,
@@ -289,6 +290,7 @@ fn add_notice_fields(output: Output, notices: &RestoreNotices) -> Output {
     let output = if namesakes.is_empty() { output } else { output.with("namesakes", json!(namesakes)) };
     let rare = [
         ("dropped_users", dropped_users),
+        ("ownerless", ownerless),
         ("suspended", suspended),
         ("unreadable", unreadable),
         ("unlocked", unlocked),
@@ -303,6 +305,7 @@ fn format_notice_lines(notices: &RestoreNotices) -> Vec<Hint> {
         keys,
         dropped,
         dropped_users,
+        ownerless,
         locked,
         untrusted,
         suspended,
@@ -334,6 +337,12 @@ fn format_notice_lines(notices: &RestoreNotices) -> Vec<Hint> {
         let names = format_id_list(dropped_users);
         lines
             .push(format!("These accounts were removed because they are not in the backup: {names}.").into());
+    }
+    if !ownerless.is_empty() {
+        lines.push(format!(
+            "These objects have lost their owner: {}. To bring that user back, merge an earlier backup with --only-user.",
+            format_id_list(ownerless)
+        ).into());
     }
     for name in locked {
         lines.push(hint!("{name} stays locked. The password or second factor from the backup may have been stolen: replace it with \

@@ -316,6 +316,9 @@ fn a_merge_names_the_keys_and_users_that_it_deletes() {
     there.token.destroy(there.access(), there.key("k")).unwrap();
     there.token.delete_user(read_write_access(&log_in_officer(&there.token)), "bob", true).unwrap();
     let file = fixture.back_up(&there.token);
+    let bob = log_in_user(&here.token, "bob");
+    insert_object(&here.token, read_write_access(&bob), make_aes_key("later", true)).unwrap();
+    let later = find_object_id(&here.token, &bob, "later");
     for dry_run in [true, false] {
         let merge = RestoreOptions {
             include_unknown: true,
@@ -325,6 +328,7 @@ fn a_merge_names_the_keys_and_users_that_it_deletes() {
         let notices =
             fixture.restore_with_options(&here.token, &file, RestoreScope::Whole, merge).unwrap().notices;
         assert_eq!((notices.dropped, notices.dropped_users), (vec![id.to_string()], vec!["bob".to_owned()]));
+        assert_eq!(notices.ownerless, [later.to_string()]);
     }
 }
 
