@@ -33,7 +33,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::Act;
-use strongroom_model::object::restrictions::MergeAuthority;
+use strongroom_model::object::restrictions::{MergeAuthority, Restrictions};
 use strongroom_model::token::Role;
 use strongroom_store::{
     ExportedRow, MAX_BATCH_BYTES, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
@@ -122,8 +122,7 @@ impl<'a> MergePlan<'a> {
         }
         if class == RecordClass::Restrictions {
             let (series, foreign) = restrictions::decrypt_row(self.store, row)?;
-            let deletions = restrictions::list_deletions_of_absent_key(self.store, series, &foreign)?;
-            self.absent_keys.extend((!deletions.is_empty()).then_some((series, deletions)));
+            self.note_if_absent(series, &foreign)?;
             return self.process_restrictions(row);
         }
         self.known_deletions.extend((class == RecordClass::Tombstone).then_some(header.id));
@@ -134,7 +133,11 @@ impl<'a> MergePlan<'a> {
                     self.unreplicated.push(header.id);
                 }
             }
-            Some(ImportOutcome::Destroyed) => self.merged.destroyed += 1,
+            Some(ImportOutcome::Destroyed) => {
+                self.merged.destroyed += 1;
+                // A public key's versions have no restrictions record.
+                self.note_if_absent(header.id, &Restrictions::default())?;
+            }
             Some(ImportOutcome::LocalIsNewer) => self.merged.newer += 1,
             Some(_) => self.skipped += 1,
             None if !self.members.contains(&header.author) && !self.include_unknown => {
@@ -142,6 +145,13 @@ impl<'a> MergePlan<'a> {
             }
             None if !self.may_restore(read_state, row)? => self.skipped += 1,
             None => self.select(row),
+        }
+        Ok(())
+    }
+
+    fn note_if_absent(&mut self, series: Id, foreign: &Restrictions) -> Result<()> {
+        for deleted in restrictions::list_deletions_of_absent_key(self.store, series, foreign)? {
+            self.absent_keys.entry(series).or_default().push(deleted);
         }
         Ok(())
     }
@@ -281,7 +291,6 @@ impl Token {
                         .reencrypt_for_current_epoch(row, |record| read_state.check.decrypt_body(record))?;
                     if RecordClass::of(&row.record.header) == RecordClass::Object
                         && destroyed_keys.find(&*store, &row).is_some()
-                        && !restrictions::is_public_key(&store, &row)?
                     {
                         writer.restored.merged.destroyed += 1;
                         return Ok(());

@@ -31,7 +31,7 @@ use crate::resets::reset_key::ResetKey;
 use crate::rights::RegainedRight;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
-use cryptoki_sys::CKA_TRUSTED;
+use cryptoki_sys::{CKA_TRUSTED, CKO_PUBLIC_KEY};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -524,7 +524,10 @@ impl CloneTransfer<'_> {
         let at_source = restrictions::load_for_series(source, series)?.unwrap_or_default();
         for deleted in restrictions::list_deletions_of_absent_key(destination, series, &at_source)? {
             if source.load(RecordKind::Gone, deleted)?.is_none() {
-                return Ok(!restrictions::is_public_key(destination, version)?);
+                // The private key may still be there, and its new versions need their public keys.
+                let is_public = version.record.header.owner == Id::NONE
+                    && self.decrypt_object(version)?.class() == CKO_PUBLIC_KEY;
+                return Ok(!is_public);
             }
         }
         Ok(false)

@@ -3,12 +3,12 @@
 use super::lookup::SeriesIndex;
 use super::{RestrictionsRecord, load_for_series, update};
 use crate::records::object::{list_index_scopes, load_version_headers};
-use cryptoki_sys::CKO_PUBLIC_KEY;
+
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_model::object::Object;
+
 use strongroom_model::object::restrictions::{MergeAuthority, Restrictions, StatementAuthor};
-use strongroom_store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
+use strongroom_store::{ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 
 /// Merges restrictions records into this token's. Returns whether any of those has changed.
 ///
@@ -91,12 +91,4 @@ pub(crate) fn list_deletions_of_absent_key(
 pub(crate) fn decrypt_row(store: &Store, row: &RecordRow) -> Result<(Id, Restrictions)> {
     let RestrictionsRecord { series, restrictions } = RestrictionsRecord::decrypt(store, &row.record)?;
     Ok((series, restrictions))
-}
-
-/// New versions of a destroyed public key may enter, because their private keys need them.
-pub(crate) fn is_public_key(store: &Store, version: &RecordRow) -> Result<bool> {
-    if version.record.header.owner != Id::NONE {
-        return Ok(false);
-    }
-    Ok(Object::decode(&store.decrypt_body(&version.record, BodyKey::Seal)?)?.class() == CKO_PUBLIC_KEY)
 }

@@ -355,6 +355,13 @@ fn a_replication_judges_a_destroyed_pair_by_its_private_half() {
         let expected =
             if keeps_private_key { Ok(vec![Imported, Imported]) } else { Err(Error::ActionProhibited) };
         assert_eq!(replication.map(|done| done.outcomes), expected);
+        let file = fixture.back_up(&here.token);
+        let merge =
+            RestoreOptions { include_unknown: true, ..restore_options_for(ClusterRestoreMode::Merge) };
+        assert_eq!(
+            fixture.restore_with_options(&there.token, &file, RestoreScope::Whole, merge).unwrap().objects,
+            0
+        );
     }
 }
 
