@@ -43,7 +43,7 @@ pub(crate) fn reject_protected_file(context: &mut Context, path: &Path) -> Resul
     }
 }
 
-fn build_protected_file_error(path: &Path, what: &str) -> Failure {
+pub(crate) fn build_protected_file_error(path: &Path, what: &str) -> Failure {
     failure!("{} is {what}, and was not overwritten.", path.display()).hint("specify another file.")
 }
 

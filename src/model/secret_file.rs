@@ -22,6 +22,12 @@ pub fn recognize(path: &Path) -> Option<&'static str> {
     }
     let mut start = Zeroizing::new(Vec::with_capacity(EXAMINED_BYTES));
     std::fs::File::open(path).ok()?.take(EXAMINED_BYTES as u64).read_to_end(&mut start).ok()?;
+    recognize_contents(&start)
+}
+
+/// Like [`recognize`], for the contents of a file, or their beginning.
+pub fn recognize_contents(bytes: &[u8]) -> Option<&'static str> {
+    let start = &bytes[..bytes.len().min(EXAMINED_BYTES)];
     start.split(|byte| *byte == b'\n').find_map(|line| recognize_line(line.trim_ascii()))
 }
 

@@ -3,7 +3,7 @@
 use super::OperationOptions;
 use crate::context::Context;
 use crate::output::{self, CommandResult, Failure, Output, usage};
-use crate::protected_files::open_output;
+use crate::protected_files::{build_protected_file_error, open_output};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
@@ -16,6 +16,7 @@ use strongroom_files::output::{
     FileSensitivity, PendingFile, build_write_error, is_same_file, is_standard_output, overwritten_length,
 };
 use strongroom_files::system::END_OF_INPUT;
+use strongroom_model::secret_file;
 use strongroom_operations::crypto::input::{InputSource, build_input_read_error};
 
 #[derive(clap::Args)]
@@ -97,6 +98,8 @@ pub(crate) struct OutputSink<'a> {
     /// Whether a non-empty file is being overwritten.
     overwrites_file: bool,
     pub(super) replaces_input: bool,
+    /// The kind of secret that the file holds, until the result has proved to be another of that kind.
+    secret: Option<&'static str>,
     pub(super) length: u64,
 }
 
@@ -116,6 +119,7 @@ impl<'a> OutputSink<'a> {
         let as_text = matches!(contents, FileSensitivity::Public);
         // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.
         let overwrites_file = out.and_then(overwritten_length).is_some();
+        let secret = out.filter(|_| !replaces_input).and_then(secret_file::recognize);
         let file = out.map(open).transpose()?;
         if !context.omits_report && out.is_some_and(is_standard_output) {
             queue_notice(
@@ -129,11 +133,27 @@ impl<'a> OutputSink<'a> {
             as_json,
             overwrites_file,
             replaces_input,
+            secret,
             length: 0,
         })
     }
 
+    /// A script may decrypt its newest backup to the same file each day, but anything else there is a slip.
+    fn check_replaces_own_kind(&mut self, start: &[u8]) -> Result<(), Failure> {
+        if let (Some(what), Some((path, _))) = (self.secret, &self.file)
+            && secret_file::recognize_contents(start) != Some(what)
+        {
+            return Err(build_protected_file_error(path, what));
+        }
+        self.secret = None;
+        Ok(())
+    }
+
     pub(crate) fn write(&mut self, part: &[u8]) -> Result<(), Failure> {
+        if part.is_empty() {
+            return Ok(());
+        }
+        self.check_replaces_own_kind(part)?;
         self.length += part.len() as u64;
         if let Some((path, file)) = &mut self.file {
             return file.write_all(part).map_err(|error| build_write_error(path, &error));
@@ -151,7 +171,8 @@ impl<'a> OutputSink<'a> {
 
     /// Finishes writing the result and returns the command's output. `name` is the kind of result, such as `signature`;
     /// it is also the result's key in the JSON `fields`. `remark` is appended to the message "… was written to FILE".
-    pub(crate) fn finish(self, name: &str, mut fields: Json, remark: &str) -> CommandResult {
+    pub(crate) fn finish(mut self, name: &str, mut fields: Json, remark: &str) -> CommandResult {
+        self.check_replaces_own_kind(&[])?;
         let length = self.length;
         if let Some((path, file)) = self.file {
             file.commit().map_err(|error| build_write_error(path, &error))?;

@@ -229,6 +229,9 @@ fn a_signature_replaces_no_secret_that_the_command_has_written() {
             let refused = sandbox.run(&format!("strongroom {command} --out secret"));
             assert_contains(&refused.stderr, &format!("secret is {what}, and was not overwritten"));
         }
+        sandbox.output("strongroom crypto encrypt rsa --data a --out ciphertext");
+        let refused = sandbox.run("strongroom crypto decrypt rsa ciphertext --out secret");
+        assert_contains(&refused.stderr, &format!("secret is {what}, and was not overwritten"));
         sandbox.output("cmp secret before");
     }
     // It may still be encrypted in place, and decrypted again and again.
