@@ -12,7 +12,7 @@ use crate::parameters::Parameters;
 use batch::ListOptions;
 #[cfg(feature = "fuzzing")]
 pub(crate) use batch::fuzzing;
-use cryptoki_sys::CKK_RSA;
+
 use key_choice::KeyChoice;
 use serde_json::{Value as Json, json};
 use std::path::PathBuf;
@@ -28,9 +28,7 @@ use strongroom_files::output::FileSensitivity;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, ParamShape, Params};
 use strongroom_model::token::Role;
-use strongroom_operations::crypto::default_mechanism::{
-    FoundKey, InputKind, MechanismChoice, has_decrypting_half,
-};
+use strongroom_operations::crypto::default_mechanism::{FoundKey, InputKind, MechanismChoice, can_decrypt};
 use strongroom_operations::crypto::input::InputSource;
 use strongroom_operations::crypto::signature::{self, SignatureFormat};
 use strongroom_operations::crypto::task::{self, CryptoTask, KeyUser, append_to_buffer};
@@ -172,12 +170,9 @@ impl OperationOptions {
         let mechanism = usage.0.mechanism;
         let task = self.prepare_task(context, Purpose::Encrypt, usage, self.data.open()?)?;
         let mut sink = OutputSink::new(self, FileSensitivity::Public, true, context)?;
-        if sink.replaces_input
-            && task.profile.key_type == CKK_RSA
-            && !has_decrypting_half(&task.session, task.key, mechanism)?
-        {
+        if sink.replaces_input && !can_decrypt(&task.session, task.key, mechanism)? {
             queue_notice(
-                "Warning: the ciphertext replaces the input, and you have no private key that decrypts it. If that key \
+                "Warning: the ciphertext replaces the input, and you have no key that decrypts it. If that key \
                  was deleted, restore it from a backup."
                     .into(),
             );

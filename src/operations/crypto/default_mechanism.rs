@@ -157,11 +157,9 @@ pub enum InputKind {
     Digest,
 }
 
-/// Returns whether the user has a private key that decrypts what this public key encrypts with `mechanism`.
-pub fn has_decrypting_half(session: &Session, public: u64, mechanism: &Mechanism) -> Result<bool, Failure> {
-    let Some(private) = crate::key::find::find_paired_key(session, public, CKO_PRIVATE_KEY)? else {
-        return Ok(false);
-    };
+/// Returns whether the user can decrypt what this key encrypts with `mechanism`: with its private half, or with itself.
+pub fn can_decrypt(session: &Session, key: u64, mechanism: &Mechanism) -> Result<bool, Failure> {
+    let private = crate::key::find::find_paired_key(session, key, CKO_PRIVATE_KEY)?.unwrap_or(key);
     let allowed = read_key_profile(session, private)?.allowed;
     Ok(session.attributes(private, [CKA_DECRYPT])? == [Ok(Value::Bool(true))]
         && (allowed.is_empty() || allowed.contains(&mechanism.id)))

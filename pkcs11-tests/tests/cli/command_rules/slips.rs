@@ -245,11 +245,14 @@ fn a_signature_replaces_no_secret_that_the_command_has_written() {
 fn encryption_in_place_for_a_deleted_key_is_not_silent() {
     let encrypt = "echo text >file; strongroom crypto encrypt rsa file --out file";
     assert_eq!(fixture().copy().run(encrypt).stderr, "");
-    for message in ["still verifies and encrypts", "no private key that decrypts it"] {
+    for message in ["still verifies and encrypts", "no key that decrypts it"] {
         check(&format!("strongroom key delete rsa --yes; {encrypt}"), true, message);
     }
     let limit = "strongroom key set-attribute rsa --name decrypt --value false";
-    check(&format!("{limit}; {encrypt}"), true, "no private key that decrypts it");
+    check(&format!("{limit}; {encrypt}"), true, "no key that decrypts it");
+    let secret =
+        format!("strongroom key create new --type AES-256; {limit}; {encrypt}").replace(" rsa ", " new ");
+    check(&secret, true, "no key that decrypts it");
 }
 
 #[test]
