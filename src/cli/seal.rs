@@ -169,7 +169,7 @@ fn remove_seal(context: &mut Context, number: u32, force: bool) -> CommandResult
         match code {
             Code::ActionProhibited => failure.hint(
                 "add another seal, and name it in the configuration of every program first. --force removes the seal in use \
-                 anyway, after which this configuration no longer opens the token. The last intact seal is never removed.",
+                 anyway, and the token is then lost unless you still have another seal's secret.",
             ),
             Code::ArgumentsBad => failure.hint("run `strongroom seal status` to see the existing seals."),
             _ => failure,

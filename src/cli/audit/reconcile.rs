@@ -196,7 +196,7 @@ fn advise(reason: DoubtReason) -> &'static str {
     use DoubtReason::*;
     match reason {
         MissingMember => {
-            "run this on a client while all members answer, or give each member's export with --exports. If a log is lost, rotate the key."
+            "run this on a client while all members answer, or give each member's export with --exports. If a log is lost, rotate the key, and give the new version with a later --since."
         }
         MissingEntries => "export the logs again, and give them with all earlier exports to --exports.",
         FaultyLog => {

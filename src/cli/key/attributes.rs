@@ -234,8 +234,10 @@ fn format_for_people(kind: AttributeType, value: &Value) -> String {
     }
 }
 
-const USAGE_STAYS_OFF: &str = "Most usages cannot be turned on again, not even by a restore. If this was a mistake, its owner \
-    can undo it with `wrap_and_decrypt = true` in [slot.allow], which exposes unwrapped and derived keys while it is set.";
+const USAGE_STAYS_OFF: &str = "Most usages cannot be turned on again, not even by a restore. If this was a mistake and `--value \
+    true` is refused, run that one command on the host, with a copy of the configuration that sets \
+    `wrap_and_decrypt = true` in [slot.allow]. Then delete the copy: a program that uses it can read \
+    extractable, unwrapped and derived keys.";
 
 impl Run for SetAttribute {
     fn run(&self, context: &mut Context) -> CommandResult {
@@ -315,7 +317,7 @@ Code::KeyChanged => build_rotated_key_error(&self.key),
         {
             warn_of_trust(&session, Some(key), &self.key);
         }
-        if USAGES.contains(&wanted.0) && wanted.1 == Value::Bool(false) {
+        if USAGES.contains(&wanted.0) && wanted.1 == Value::Bool(false) && before == Some(Value::Bool(true)) {
             queue_notice(USAGE_STAYS_OFF.into());
         }
         if matches!(wanted, (CKA_SIGN | CKA_DECRYPT, Value::Bool(false))) {

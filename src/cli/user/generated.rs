@@ -84,7 +84,7 @@ impl PasswordFile<'_> {
         };
         if file.exists() && !read_small(file).map(parse_password_file).is_ok_and(is_current) {
             return Err(failure!(
-                "{name} may be the only copy of another secret, because it lacks the password that {user} has just given; \
+                "{name} may be the only copy of another secret, and is not known to hold the password of {user}; \
                  nothing was changed."
             )
             .hint("specify another file, or rename that one."));
