@@ -5,9 +5,9 @@
 //! A record is copied in its stored form, so a private key stays encrypted and keeps its id, owner and grantees. These
 //! users must exist at the destination. If a password change gave a user different keys at the destination, the
 //! object's data key is rewrapped for those keys. Conflicts are resolved by `store::merge`, as in replication between
-//! hosts: nothing newer is overwritten. An object destroyed in a destination cluster stays destroyed, as do the other versions of
-//! a destroyed key; a standalone
-//! token keeps no tombstones. A key's new restrictions arrive even if none of its records is copied.
+//! hosts: nothing newer is overwritten. An object destroyed in a destination cluster stays destroyed, as do the other
+//! versions of a destroyed key; a standalone token keeps no tombstones. A key's new restrictions arrive even if none of
+//! its records is copied.
 
 mod delivery;
 mod related_objects;
@@ -102,6 +102,8 @@ struct TransferSide<'a> {
 struct PreparedCopy {
     is_distrusted: bool,
     row: RecordRow,
+    /// The first version of its key, if that was rotated.
+    series: Option<Id>,
     /// The destination token's records of the users who have access to the object.
     grantees: Vec<User>,
     result: ImportOutcome,
@@ -227,6 +229,7 @@ impl Token {
             .filter(|row| RecordClass::of(&row.record.header) == RecordClass::Object);
         let row = row.ok_or_else(|| build_no_such_object_error(id))?;
         let owner = find_owner(&transfer.source.store, &row.record)?;
+        let series = find_first_version_id(&transfer.source.store, &row)?;
         let mut row = transfer.reencrypt_for_destination(&row)?;
         let private = row.record.header.owner != Id::NONE;
         for access in [access, destination] {
@@ -245,7 +248,7 @@ impl Token {
             }
         }
         let present = transfer.destination.store.full_record(id)?;
-        for version in transfer.list_versions_with_other_owners(&row)? {
+        for version in transfer.list_versions_with_other_owners(id, series.unwrap_or(id))? {
             let private = version.header.owner != Id::NONE;
             let owner = find_owner(&transfer.destination.store, &version)?;
             policy::may_access_record(destination, Operation::Replicate, owner, private)?;
@@ -253,8 +256,15 @@ impl Token {
         let is_distrusted = transfer.is_distrusted_copy(&row)?;
         let grantees = self.resolve_grantees_at_destination(transfer, &mut row, owner)?;
         transfer.check_integrity(&row)?;
-        let result = transfer.decide_import_outcome(present.as_ref(), &row)?;
-        Ok(PreparedCopy { row, grantees, result, is_distrusted })
+        let result = match series {
+            Some(series)
+                if present.is_none() && transfer.is_key_destroyed_at_destination(&row, series)? =>
+            {
+                ImportOutcome::Destroyed
+            }
+            _ => transfer.decide_import_outcome(present.as_ref(), &row)?,
+        };
+        Ok(PreparedCopy { row, series, grantees, result, is_distrusted })
     }
 
     fn begin_transfer<'a>(
@@ -406,11 +416,11 @@ impl CloneTransfer<'_> {
         Ok(!destination.is_empty() && destination != Authority::officers(&*self.source.store)?)
     }
 
-    /// If the version `id` was activated at the source, returns it and the destination's active version.
-    fn compare_active_versions(&self, id: Id) -> Result<Option<[ActiveVersion; 2]>> {
+    /// If this version was activated at the source, returns it and the destination's active version.
+    fn compare_active_versions(&self, copy: &PreparedCopy) -> Result<Option<[ActiveVersion; 2]>> {
         let (source, destination) = (&self.source.store, &self.destination.store);
-        let row = source.full_record(id)?.ok_or_else(|| build_no_such_object_error(id))?;
-        let Some(series) = find_first_version_id(source, &row)? else { return Ok(None) };
+        let id = copy.row.record.header.id;
+        let Some(series) = copy.series else { return Ok(None) };
         let active_at = |store: &Store| -> Result<_> {
             Ok(restrictions::load_for_series(store, series)?.and_then(|recorded| recorded.active_for(id.0)))
         };
@@ -421,7 +431,7 @@ impl CloneTransfer<'_> {
     /// See [`Replication::rival`].
     fn find_rival(&self, copies: &[PreparedCopy]) -> Result<Option<Id>> {
         for copy in copies.iter().filter(|copy| copy.result != ImportOutcome::Destroyed) {
-            if let Some([active, there]) = self.compare_active_versions(copy.row.record.header.id)?
+            if let Some([active, there]) = self.compare_active_versions(copy)?
                 && there.id != active.id
                 && there.number >= active.number
             {
@@ -433,8 +443,8 @@ impl CloneTransfer<'_> {
 
     /// Fails if only the source has activated this version, of which the destination keeps its own revision. The rest of
     /// the copy would retire its predecessor, and no version there would have the key's label.
-    fn check_no_activation_is_lost(&self, id: Id) -> Result<()> {
-        let Some([active, there]) = self.compare_active_versions(id)? else { return Ok(()) };
+    fn check_no_activation_is_lost(&self, copy: &PreparedCopy) -> Result<()> {
+        let Some([active, there]) = self.compare_active_versions(copy)? else { return Ok(()) };
         let destination = &self.destination.store;
         let predecessor = destination.load(RecordKind::Object, Id(there.id))?;
         if there.number < active.number && predecessor.is_some_and(|record| !is_retired(&record.header)) {
@@ -487,9 +497,6 @@ impl CloneTransfer<'_> {
         }) {
             return Ok(ImportOutcome::Unchanged);
         }
-        if destination.is_none() && self.is_key_destroyed_at_destination(row)? {
-            return Ok(ImportOutcome::Destroyed);
-        }
         match reason_to_skip(destination, row).unwrap_or(ImportOutcome::Imported) {
             ImportOutcome::Rejected(_) => {
                 Err(build_prohibited_error("the destination has a different kind of record with this id"))
@@ -500,14 +507,11 @@ impl CloneTransfer<'_> {
 
     /// Returns the destination's versions of this key that the source lacks, or knows under another owner. The source's
     /// rotations and restrictions would apply to them, although their owners had no part in those.
-    fn list_versions_with_other_owners(&self, version: &RecordRow) -> Result<Vec<Record>> {
+    fn list_versions_with_other_owners(&self, version: Id, series: Id) -> Result<Vec<Record>> {
         let (source, destination) = (&self.source.store, &*self.destination.store);
-        let series = find_first_version_id(source, version)?.unwrap_or(version.record.header.id);
         let headers = load_version_headers(destination, &list_index_scopes(destination)?, series)?;
         let mut versions = Vec::new();
-        for id in
-            headers.iter().map(|header| header.id).chain([version.record.header.id]).collect::<BTreeSet<_>>()
-        {
+        for id in headers.iter().map(|header| header.id).chain([version]).collect::<BTreeSet<_>>() {
             let Some(there) = destination.load(RecordKind::Object, id)? else { continue };
             let here =
                 source.load(RecordKind::Object, id)?.map(|here| find_owner(source, &here)).transpose()?;
@@ -518,9 +522,8 @@ impl CloneTransfer<'_> {
         Ok(versions)
     }
 
-    fn is_key_destroyed_at_destination(&self, version: &RecordRow) -> Result<bool> {
+    fn is_key_destroyed_at_destination(&self, version: &RecordRow, series: Id) -> Result<bool> {
         let (source, destination) = (&*self.source.store, &self.destination.store);
-        let Some(series) = find_first_version_id(source, version)? else { return Ok(false) };
         let at_source = restrictions::load_for_series(source, series)?.unwrap_or_default();
         for deleted in restrictions::list_deletions_of_absent_key(destination, series, &at_source)? {
             if source.load(RecordKind::Gone, deleted)?.is_none() {

@@ -51,7 +51,7 @@ impl CloneTransfer<'_> {
         }
         if !delivery.copied.is_empty() {
             for kept in copies.iter().filter(|copy| copy.result == ImportOutcome::LocalIsNewer) {
-                self.check_no_activation_is_lost(kept.row.record.header.id)?;
+                self.check_no_activation_is_lost(kept)?;
             }
         }
         Ok(delivery)
