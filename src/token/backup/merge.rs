@@ -123,7 +123,7 @@ impl<'a> MergePlan<'a> {
         if class == RecordClass::Restrictions {
             let (series, foreign) = restrictions::decrypt_row(self.store, row)?;
             self.note_if_absent(series, &foreign)?;
-            return self.process_restrictions(row);
+            return self.process_restrictions(row, series, &foreign);
         }
         self.known_deletions.extend((class == RecordClass::Tombstone).then_some(header.id));
         match reason_to_skip(local.as_ref(), &resealed) {
@@ -171,11 +171,10 @@ impl<'a> MergePlan<'a> {
 
     /// Restrictions follow their key. Where a clone's changes to it are skipped, they would retire it in favour of a
     /// version that the cluster lacks.
-    fn process_restrictions(&mut self, row: &RecordRow) -> Result<()> {
-        let Some(series) = restrictions::find_changed_key(self.store, row, MergeAuthority::MayNotLift)?
-        else {
+    fn process_restrictions(&mut self, row: &RecordRow, series: Id, foreign: &Restrictions) -> Result<()> {
+        if !restrictions::would_change(self.store, series, foreign, MergeAuthority::MayNotLift)? {
             return Ok(());
-        };
+        }
         let is_foreign = !self.members.contains(&row.record.header.author)
             && !load_version_headers(self.store, &self.index_scopes, series)?.is_empty();
         if is_foreign && !self.include_unknown {

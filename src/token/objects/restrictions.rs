@@ -15,7 +15,7 @@ mod foreign;
 mod lookup;
 
 pub(crate) use foreign::{
-    absorb, decrypt_row, find_changed_key, list_deletions_of_absent_key, select_for_keys,
+    absorb, decrypt_row, find_changed_key, list_deletions_of_absent_key, select_for_keys, would_change,
 };
 pub(crate) use lookup::{AllRestrictions, SeriesIndex};
 

@@ -3,10 +3,8 @@
 use super::lookup::SeriesIndex;
 use super::{RestrictionsRecord, load_for_series, update};
 use crate::records::object::{list_index_scopes, load_version_headers};
-
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-
 use strongroom_model::object::restrictions::{MergeAuthority, Restrictions, StatementAuthor};
 use strongroom_store::{ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 
@@ -43,12 +41,21 @@ pub(crate) fn find_changed_key(
     row: &RecordRow,
     authority: MergeAuthority,
 ) -> Result<Option<Id>> {
-    let RestrictionsRecord { series, restrictions: foreign } =
-        RestrictionsRecord::decrypt(records, &row.record)?;
+    let RestrictionsRecord { series, restrictions } = RestrictionsRecord::decrypt(records, &row.record)?;
+    Ok(would_change(records, series, &restrictions, authority)?.then_some(series))
+}
+
+/// Like [`find_changed_key`], for a record that was decrypted already.
+pub(crate) fn would_change(
+    records: &impl ReadRecords,
+    series: Id,
+    foreign: &Restrictions,
+    authority: MergeAuthority,
+) -> Result<bool> {
     let local = load_for_series(records, series)?.unwrap_or_default();
     let mut merged = local.clone();
-    merged.absorb(StatementAuthor { host: Id::NONE.0, now: 0 }, &foreign, series.0, authority);
-    Ok((merged != local).then_some(series))
+    merged.absorb(StatementAuthor { host: Id::NONE.0, now: 0 }, foreign, series.0, authority);
+    Ok(merged != local)
 }
 
 /// Returns each of `keys` that has a restrictions record among `rows`, with that record.
