@@ -69,13 +69,15 @@ pub fn escape_json(json: &str) -> Cow<'_, str> {
     })
 }
 
+/// The limit of [`read_small`].
+pub const MAX_SMALL_FILE_BYTES: usize = 1 << 20;
+
 /// Reads a configuration file, or a file that the configuration names. Fails if it exceeds 1 MiB: such a file is not
 /// valid, and could exhaust the memory of the program that loads this library.
 pub fn read_small(path: &Path) -> io::Result<Vec<u8>> {
-    const MAX_FILE_SIZE: usize = 1 << 20;
     let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_FILE_SIZE as u64 + 1).read_to_end(&mut bytes)?;
-    let is_small = bytes.len() <= MAX_FILE_SIZE;
+    File::open(path)?.take(MAX_SMALL_FILE_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+    let is_small = bytes.len() <= MAX_SMALL_FILE_BYTES;
     if is_small {
         Ok(bytes)
     } else {

@@ -226,7 +226,8 @@ fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
         warn_of_hard_links(context);
     }
     let gone = rotated.removed.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
-    let what = match (&config, rotated.new_key) {
+    let has_new_key = rotated.set_aside.is_some();
+    let what = match (&config, has_new_key) {
         (_, false) => {
             "the passphrase is the same, the salt is new (to change the passphrase: --new-passphrase-file)"
                 .into()
@@ -237,7 +238,7 @@ fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
         _ => format!("{} has a new key. Keep a copy of it", describe_key_location(&config)),
     };
     let sentence = format!("Seal {} replaces {gone}: {what}.", rotated.number);
-    let data = json!({ "number": rotated.number, "removed": rotated.removed, "new_key": rotated.new_key });
+    let data = json!({ "number": rotated.number, "removed": rotated.removed, "new_key": has_new_key });
     let output = Output::message(sentence, data);
     let kept = rotated.set_aside.iter().map(|file| file.display().to_string());
     Ok(kept.fold(output, |output, file| output.with("set_aside", file.into())))

@@ -8,9 +8,9 @@
 use super::connection::{self, OpenError, io_error, read_meta, sql_error};
 use super::digest::StateRow;
 use super::encryption::{StoreKeys, decrypt_audit_line};
-
 use super::inspection::InspectedFile;
 use super::location::file_id;
+use super::new_file::find_unused_set_aside_path;
 use super::reader::{WAL_SUFFIX, access_error, is_wal_empty, sidecar_path};
 use super::{Draft, audit_table, change_log, key_slot, lineage, location, sync_parent_directory, verify};
 use rusqlite::Connection;
@@ -315,14 +315,7 @@ pub(crate) fn resolve(
 }
 
 fn choose_unused_name(path: &Path) -> PathBuf {
-    let mut number = 1;
-    loop {
-        let name = sidecar_path(path, &format!(".set-aside-{number}"));
-        if name.symlink_metadata().is_err() {
-            return name;
-        }
-        number += 1;
-    }
+    find_unused_set_aside_path(|suffix| path.with_added_extension(suffix))
 }
 
 fn apply(token: &Path) -> Result<()> {

@@ -7,7 +7,7 @@ use rustix::fs::OFlags;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::Read;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use strongroom_base::descriptors::avoid_standard_streams;
 use strongroom_base::directory::{HeldPath, check_links, require_regular};
 use strongroom_base::error::Result;
@@ -100,4 +100,16 @@ pub(super) fn touch(path: &Path) {
         &Timestamps { last_access: now, last_modification: now },
         AtFlags::SYMLINK_NOFOLLOW,
     );
+}
+
+/// Returns the first unused path that `build` makes of the suffixes `set-aside-1`, `set-aside-2`, and so on.
+pub(crate) fn find_unused_set_aside_path(build: impl Fn(&str) -> PathBuf) -> PathBuf {
+    let mut number = 1;
+    loop {
+        let path = build(&format!("set-aside-{number}"));
+        if path.symlink_metadata().is_err() {
+            return path;
+        }
+        number += 1;
+    }
 }

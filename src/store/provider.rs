@@ -7,11 +7,9 @@
 //! [`load_key_material`] and to [`SealProvider::derive_key`], and an option to `config`.
 
 use super::connection::io_error;
-use super::new_file::{copy_owner, create_directory, grant_group_access};
+use super::new_file::{copy_owner, create_directory, find_unused_set_aside_path, grant_group_access};
 use crate::Draft;
-
 use rustix::fs::OFlags;
-
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
@@ -19,6 +17,7 @@ use std::path::{Path, PathBuf};
 use strongroom_base::directory::{Location, locate, require_regular};
 use strongroom_base::error::{Cause, Error, Result};
 use strongroom_base::test_mode;
+use strongroom_base::text::MAX_SMALL_FILE_BYTES;
 use strongroom_crypto::{Secret, argon2id, derive};
 use strongroom_model::config::{
     PassphraseSource, SealConfig, parse_password_file, read_small, trim_line_endings,
@@ -302,7 +301,7 @@ impl StagedSealKey {
     /// Root may be doing this in another account's directory, so all files are held open.
     fn write_drafts(&self, text: &[u8]) -> std::io::Result<()> {
         let old = require_regular(self.target.open(OFlags::RDONLY | OFlags::NONBLOCK, 0)?)?;
-        let mut old_text = Secret::zeroed(old.metadata()?.len().min(MAX_KEPT_BYTES) as usize);
+        let mut old_text = Secret::zeroed(old.metadata()?.len().min(MAX_SMALL_FILE_BYTES as u64) as usize);
         (&old).read_exact(&mut old_text)?;
         StagedSealKey::write_like(&old, &self.old_copy, &old_text)?;
         StagedSealKey::write_like(&old, &self.draft, text)
@@ -334,18 +333,8 @@ impl StagedSealKey {
     }
 }
 
-/// No key or passphrase is read from a longer file.
-const MAX_KEPT_BYTES: u64 = 1 << 20;
-
 /// Returns an unused name with the same extension, so that rules which exclude `*.seal` from copies apply to it too.
 fn choose_set_aside_path(path: &Path) -> PathBuf {
-    let mut number = 1;
-    loop {
-        let name = path.with_extension(format!("set-aside-{number}"));
-        let name = name.with_added_extension(path.extension().unwrap_or_default());
-        if name.symlink_metadata().is_err() {
-            return name;
-        }
-        number += 1;
-    }
+    let extension = path.extension().unwrap_or_default();
+    find_unused_set_aside_path(|suffix| path.with_extension(suffix).with_added_extension(extension))
 }

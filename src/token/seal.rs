@@ -26,9 +26,7 @@ pub struct SealRotationResult {
     pub provider: SealProvider,
     /// The numbers of the removed seals: the one previously in use, and leftovers of earlier rotations.
     pub removed: Vec<u32>,
-    /// Whether the seal key changed. This is false when the passphrase was kept and only got a new salt.
-    pub new_key: bool,
-    /// The file that keeps the old key or passphrase, if that has changed.
+    /// The file that keeps the old key or passphrase. `None` if the passphrase was kept and only got a new salt.
     pub set_aside: Option<std::path::PathBuf>,
 }
 
@@ -164,9 +162,9 @@ impl Token {
         if let (Err(_), Some(number)) = (&finished, number) {
             self.roll_back_replacement_seal(officer, &store, &rotation, number);
         }
-        let (provider, new_key) = (rotation.provider(), rotation.changes_key());
+        let provider = rotation.provider();
         let set_aside = rotation.set_aside_path();
-        finished.map(|(number, removed)| SealRotationResult { number, provider, removed, new_key, set_aside })
+        finished.map(|(number, removed)| SealRotationResult { number, provider, removed, set_aside })
     }
 
     fn seal_in_use(&self, store: &Store) -> Result<UnlockedKeySlot> {

@@ -54,7 +54,7 @@ fn seal_changes_are_audited() {
     assert_eq!(token.remove_seal(read_write_access(&officer), 1, false), Err(Error::ActionProhibited));
     token.remove_seal(read_write_access(&officer), 2, false).unwrap();
     let rotated = token.rotate_seal(read_write_access(&officer), None).unwrap();
-    assert_eq!((rotated.number, rotated.removed, rotated.new_key), (2, vec![1], true));
+    assert_eq!((rotated.number, rotated.removed, rotated.set_aside.is_some()), (2, vec![1], true));
     assert_eq!(
         seal_audit_events(&token, &officer),
         [
