@@ -9,6 +9,7 @@ use strongroom_client::admin::Session;
 use strongroom_model::exposure::{self, ASSESSED_ATTRIBUTES, ChildProtection, Exposure, TrustRisk};
 use strongroom_model::object::{AttributeType, Value};
 use strongroom_model::token::Handle;
+use strongroom_operations::crypto::default_mechanism::read_key_profile;
 use strongroom_operations::key::names::argument;
 use strongroom_operations::key::state::AttributeReader;
 use strongroom_operations::key::transport::{TransportKeyMatch, recognize_transport_key};
@@ -81,12 +82,10 @@ pub(super) fn warn_of_second_import(
 
 /// Warns after a private RSA key has lost CKA_SIGN or CKA_DECRYPT, if the other one still does the same.
 pub(super) fn warn_of_raw_rsa(session: &Session, key: Handle, name: &str) {
-    let kinds = [CKA_KEY_TYPE, CKA_ALLOWED_MECHANISMS, CKA_SIGN, CKA_DECRYPT];
-    let values = session.attributes(key, kinds).unwrap_or_default();
-    let [Ok(Value::Ulong(CKK_RSA)), allowed, usages @ ..] = &values[..] else { return };
-    let forbids_raw_rsa =
-        matches!(allowed, Ok(Value::Mechanisms(list)) if !list.is_empty() && !list.contains(&CKM_RSA_X_509));
-    if !forbids_raw_rsa && usages.contains(&Ok(Value::Bool(true))) {
+    let allows_raw_rsa = read_key_profile(session, key)
+        .is_ok_and(|profile| profile.key_type == CKK_RSA && profile.allows(CKM_RSA_X_509));
+    let usages = session.attributes(key, [CKA_SIGN, CKA_DECRYPT]).unwrap_or_default();
+    if allows_raw_rsa && usages.contains(&Ok(Value::Bool(true))) {
         queue_notice(format!(
             "Warning: whoever may use {name} can still both sign and decrypt, because CKM_RSA_X_509 makes them one \
              operation. Only a key that was created with allowed mechanisms prevents that."

@@ -122,7 +122,13 @@ pub struct KeyProfile {
     pub unique_id: Vec<u8>,
 }
 
-pub(super) fn read_key_profile(session: &Session, key: u64) -> Result<KeyProfile, Failure> {
+impl KeyProfile {
+    pub fn allows(&self, mechanism: u64) -> bool {
+        self.allowed.is_empty() || self.allowed.contains(&mechanism)
+    }
+}
+
+pub fn read_key_profile(session: &Session, key: u64) -> Result<KeyProfile, Failure> {
     let kinds = [CKA_KEY_TYPE, CKA_EC_PARAMS, CKA_ALLOWED_MECHANISMS, CKA_ALWAYS_AUTHENTICATE, CKA_UNIQUE_ID];
     let mut values = session.attributes(key, kinds)?.into_iter().map(Result::ok);
     let mut next = || values.next().flatten();
@@ -160,26 +166,24 @@ pub enum InputKind {
 /// Returns whether the user can decrypt what this key encrypts with `mechanism`: with its private half, or with itself.
 pub fn can_decrypt(session: &Session, key: u64, mechanism: &Mechanism) -> Result<bool, Failure> {
     let private = crate::key::find::find_paired_key(session, key, CKO_PRIVATE_KEY)?.unwrap_or(key);
-    let allowed = read_key_profile(session, private)?.allowed;
     Ok(session.attributes(private, [CKA_DECRYPT])? == [Ok(Value::Bool(true))]
-        && (allowed.is_empty() || allowed.contains(&mechanism.id)))
+        && read_key_profile(session, private)?.allows(mechanism.id))
 }
 
 /// Like [`choose_for_key`], for a key whose profile was read already.
 pub(super) fn choose_for_profile(
     session: &Session,
     key: u64,
-    KeyProfile { key_type, curve, mut allowed, .. }: KeyProfile,
+    mut profile: KeyProfile,
     purpose: Purpose,
     input: InputKind,
 ) -> Result<MechanismChoice, Failure> {
-    if allowed.is_empty() && matches!(purpose, Purpose::Verify | Purpose::Encrypt) {
+    let KeyProfile { key_type, curve, .. } = profile;
+    if profile.allowed.is_empty() && matches!(purpose, Purpose::Verify | Purpose::Encrypt) {
         // If a public key has no list of allowed mechanisms, use the list of its private key.
-        let private = crate::key::find::find_paired_key(session, key, CKO_PRIVATE_KEY)?;
-        allowed = private
-            .map(|private| read_key_profile(session, private))
-            .transpose()?
-            .map_or(allowed, |of| of.allowed);
+        if let Some(private) = crate::key::find::find_paired_key(session, key, CKO_PRIVATE_KEY)? {
+            profile.allowed = read_key_profile(session, private)?.allowed;
+        }
     }
     let without_prehash = match input {
         InputKind::Message => candidate_mechanisms(key_type, curve, purpose),
@@ -192,7 +196,7 @@ pub(super) fn choose_for_profile(
     };
     let with_prehash = with_prehash.iter().map(|(name, hash)| (*name, Some(*hash)));
     let usage = |(name, hash)| Some(MechanismChoice { mechanism: find_mechanism(name).ok()?, hash });
-    let fits = |usage: &MechanismChoice| allowed.is_empty() || allowed.contains(&usage.mechanism.id);
+    let fits = |usage: &MechanismChoice| profile.allows(usage.mechanism.id);
     without_prehash.chain(with_prehash).filter_map(usage).find(fits).ok_or_else(|| match input {
         InputKind::Message => Failure::usage("This key has no default mechanism for this operation.")
             .hint("specify a mechanism with --mechanism; `strongroom mechanism list` shows all mechanisms."),
