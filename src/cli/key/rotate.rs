@@ -12,6 +12,7 @@ use strongroom_base::hint::{Hint, hint};
 use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_model::object::certificate::CertificateStatus;
+use strongroom_model::object::version::has_numbered_pending_suffix;
 use strongroom_model::object::version::strip_version_suffix;
 use strongroom_model::rotation::{NewVersionState, RotationMode, RotationOutcome, RotationReport};
 use strongroom_model::token::Handle;
@@ -173,7 +174,7 @@ fn format_rotation_report(report: &RotationReport, is_closed: impl Fn() -> bool)
         output = output.append_line(describe_key_ids(report, replaces_active_version));
     }
     if matches!(report.state, NewVersionState::Pending { .. })
-        && report.new.display_name.rsplit('.').next().is_some_and(|end| end.starts_with("next-"))
+        && has_numbered_pending_suffix(new.display_name.as_bytes())
     {
         queue_notice(format!(
             "Warning: the label {}.next is taken, perhaps by the public key of a cancelled rotation. Use {} for the new version.",

@@ -197,6 +197,11 @@ pub fn strip_pending_suffix(label: &[u8]) -> Option<&[u8]> {
     label[..label.len() - digits].strip_suffix(suffix).filter(|label| !label.is_empty())
 }
 
+/// Returns whether a label is `KEY.next-N`, which a pending version gets if `KEY.next` is taken.
+pub fn has_numbered_pending_suffix(label: &[u8]) -> bool {
+    strip_pending_suffix(label).is_some() && !label.ends_with(b".next")
+}
+
 /// Copies the CKA_ID of a replaced key, if it has one, to its replacement.
 pub fn copy_cka_id_from_replaced_key(object: &mut Object, replaced: &Object) {
     let id = replaced.bytes(CKA_ID);
