@@ -12,7 +12,6 @@ use crate::parameters::Parameters;
 use batch::ListOptions;
 #[cfg(feature = "fuzzing")]
 pub(crate) use batch::fuzzing;
-
 use key_choice::KeyChoice;
 use serde_json::{Value as Json, json};
 use std::path::PathBuf;
@@ -33,7 +32,6 @@ use strongroom_operations::crypto::input::InputSource;
 use strongroom_operations::crypto::signature::{self, SignatureFormat};
 use strongroom_operations::crypto::task::{self, CryptoTask, KeyUser, append_to_buffer};
 use strongroom_operations::crypto::{base64_text, versions};
-
 use strongroom_operations::key::names::argument;
 use strongroom_operations::parameters::find_mechanism;
 

@@ -119,7 +119,8 @@ impl<'a> OutputSink<'a> {
         let as_text = matches!(contents, FileSensitivity::Public);
         // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.
         let overwrites_file = out.and_then(overwritten_length).is_some();
-        let secret = out.filter(|_| !replaces_input).and_then(secret_file::recognize);
+        // `open_output` lets a public result replace no secret at all.
+        let secret = out.filter(|_| !as_text && !replaces_input).and_then(secret_file::recognize);
         let file = out.map(open).transpose()?;
         if !context.omits_report && out.is_some_and(is_standard_output) {
             queue_notice(

@@ -317,7 +317,8 @@ Code::KeyChanged => build_rotated_key_error(&self.key),
         {
             warn_of_trust(&session, Some(key), &self.key);
         }
-        if USAGES.contains(&wanted.0) && wanted.1 == Value::Bool(false) && before == Some(Value::Bool(true)) {
+        let turns_usage_off = USAGES.contains(&wanted.0) && wanted.1 == Value::Bool(false);
+        if turns_usage_off && before == Some(Value::Bool(true)) {
             queue_notice(USAGE_STAYS_OFF.into());
         }
         if matches!(wanted, (CKA_SIGN | CKA_DECRYPT, Value::Bool(false))) {
@@ -336,9 +337,7 @@ Code::KeyChanged => build_rotated_key_error(&self.key),
         );
         Ok(match selection {
             Some(selection) => selection.add_versions_to_output(output),
-            None if USAGES.contains(&wanted.0) && wanted.1 == Value::Bool(false) => {
-                warn_about_outdated_members(context, Risk::WithdrawnUsages, output)
-            }
+            None if turns_usage_off => warn_about_outdated_members(context, Risk::WithdrawnUsages, output),
             None => output,
         })
     }

@@ -13,7 +13,6 @@
 
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry, format_audit_timestamp};
 use crate::policy::{Operation, may_manage};
-
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::AUDIT_KEY_FIELD;
 use crate::records::user_keys;

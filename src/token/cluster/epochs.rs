@@ -11,7 +11,6 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::{WriteAuditLog, with_membership};
 use crate::cluster::directory::sign_after_removal;
 use crate::policy::Operation;
-
 use crate::records::host;
 use crate::records::login::check_login_valid;
 use crate::records::member::{Member, load_members};

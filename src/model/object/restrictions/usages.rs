@@ -52,9 +52,14 @@ impl Restrictions {
             if is_only_current {
                 let origin = [&number.to_be_bytes()[..], &id].concat();
                 // Those that are known here are retired, and keep their usages like any other retired version.
-                let twins = self.listed_versions().filter(|one| one.number == number && one.id != id);
-                let twins = twins.map(|twin| twin.id).collect();
-                self.add_statement(writer, RestrictionTarget { version: WILDCARD_ID, ..own }, &origin, twins);
+                let same_number = self.listed_versions().filter(|one| one.number == number && one.id != id);
+                let same_number = same_number.map(|one| one.id).collect();
+                self.add_statement(
+                    writer,
+                    RestrictionTarget { version: WILDCARD_ID, ..own },
+                    &origin,
+                    same_number,
+                );
             }
         }
         // Only a change that was checked against the mask may lift it.
