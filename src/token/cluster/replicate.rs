@@ -248,7 +248,8 @@ impl Token {
             }
         }
         let present = transfer.destination.store.full_record(id)?;
-        for version in transfer.list_versions_with_other_owners(id, series.unwrap_or(id))? {
+        // The source's rotations and restrictions apply to all of them, and the source cannot vouch for their owners.
+        for version in transfer.list_versions_at_destination(id, series.unwrap_or(id))? {
             let private = version.header.owner != Id::NONE;
             let owner = find_owner(&transfer.destination.store, &version)?;
             policy::may_access_record(destination, Operation::Replicate, owner, private)?;
@@ -505,21 +506,11 @@ impl CloneTransfer<'_> {
         }
     }
 
-    /// Returns the destination's versions of this key that the source lacks, or knows under another owner. The source's
-    /// rotations and restrictions would apply to them, although their owners had no part in those.
-    fn list_versions_with_other_owners(&self, version: Id, series: Id) -> Result<Vec<Record>> {
-        let (source, destination) = (&self.source.store, &*self.destination.store);
+    fn list_versions_at_destination(&self, version: Id, series: Id) -> Result<Vec<Record>> {
+        let destination = &*self.destination.store;
         let headers = load_version_headers(destination, &list_index_scopes(destination)?, series)?;
-        let mut versions = Vec::new();
-        for id in headers.iter().map(|header| header.id).chain([version]).collect::<BTreeSet<_>>() {
-            let Some(there) = destination.load(RecordKind::Object, id)? else { continue };
-            let here =
-                source.load(RecordKind::Object, id)?.map(|here| find_owner(source, &here)).transpose()?;
-            if here != Some(find_owner(destination, &there)?) {
-                versions.push(there);
-            }
-        }
-        Ok(versions)
+        let ids: BTreeSet<_> = headers.iter().map(|header| header.id).chain([version]).collect();
+        ids.into_iter().filter_map(|id| destination.load(RecordKind::Object, id).transpose()).collect()
     }
 
     fn is_key_destroyed_at_destination(&self, version: &RecordRow, series: Id) -> Result<bool> {

@@ -100,3 +100,18 @@ fn a_former_owner_replicates_no_version_into_the_key_of_its_new_owner() {
     assert!(there.token.replicate(there.access(), &[there.key("k")], &here.token, here.access()).is_err());
     assert!(encrypts(&bob, "k"));
 }
+
+#[test]
+fn a_former_owner_gains_nothing_by_repeating_the_transfer_in_the_clone() {
+    let (fixture, (_directory, config)) = (BackupFixture::new(), create_empty_host());
+    let here = Site::with_key(&fixture, make_aes_key("k", true));
+    let there = here.clone_into(config);
+    here.token.transfer(here.access(), here.key("k"), "bob").unwrap();
+    let first = there.key("k");
+    there.token.rotate_routinely(there.access(), first).unwrap();
+    there.set("k", CKA_STRONGROOM_SUSPENDED, true).unwrap();
+    there.token.transfer(there.access(), first, "bob").unwrap();
+    assert!(there.token.replicate(there.access(), &[there.key("k")], &here.token, here.access()).is_err());
+    let token = fixture.token_fixture.open_token();
+    assert!(encrypts(&Site { login: log_in_user(&token, "bob"), token }, "k"));
+}
