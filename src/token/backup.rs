@@ -16,6 +16,7 @@ mod compare;
 mod contents;
 mod create;
 pub(crate) mod decoders;
+mod destroyed_keys;
 mod details;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

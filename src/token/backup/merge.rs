@@ -9,6 +9,7 @@
 //! unless the operator asks for it.
 
 use super::contents::{BackupReadState, read_and_verify_backup};
+use super::destroyed_keys::DestroyedKeys;
 use super::partial::is_awaiting_quorum;
 use super::restore::{
     MergeCounts, RestoreOptions, RestoreOutcome, build_restore_act, build_restore_audit_entry,
@@ -122,7 +123,8 @@ impl<'a> MergePlan<'a> {
         }
         if class == RecordClass::Restrictions {
             let (series, foreign) = restrictions::decrypt_row(self.store, row)?;
-            self.note_if_absent(series, &foreign)?;
+            let deletions = restrictions::list_deletions_of_absent_key(self.store, series, &foreign)?;
+            self.absent_keys.extend((!deletions.is_empty()).then_some((series, deletions)));
             return self.process_restrictions(row, series, &foreign);
         }
         self.known_deletions.extend((class == RecordClass::Tombstone).then_some(header.id));
@@ -133,11 +135,7 @@ impl<'a> MergePlan<'a> {
                     self.unreplicated.push(header.id);
                 }
             }
-            Some(ImportOutcome::Destroyed) => {
-                self.merged.destroyed += 1;
-                // A public key's versions have no restrictions record.
-                self.note_if_absent(header.id, &Restrictions::default())?;
-            }
+            Some(ImportOutcome::Destroyed) => self.merged.destroyed += 1,
             Some(ImportOutcome::LocalIsNewer) => self.merged.newer += 1,
             Some(_) => self.skipped += 1,
             None if !self.members.contains(&header.author) && !self.include_unknown => {
@@ -145,13 +143,6 @@ impl<'a> MergePlan<'a> {
             }
             None if !self.may_restore(read_state, row)? => self.skipped += 1,
             None => self.select(row),
-        }
-        Ok(())
-    }
-
-    fn note_if_absent(&mut self, series: Id, foreign: &Restrictions) -> Result<()> {
-        for deleted in restrictions::list_deletions_of_absent_key(self.store, series, foreign)? {
-            self.absent_keys.entry(series).or_default().push(deleted);
         }
         Ok(())
     }
@@ -260,7 +251,7 @@ impl Token {
         let process_row =
             &mut |read_state: &BackupReadState, row: &ExportedRow| plan.process_row(read_state, row);
         let contents = self.read_backup_of_this_token(&store, path, secrets, progress, process_row)?;
-        let destroyed_keys = plan.take_destroyed_keys();
+        let mut destroyed_keys = DestroyedKeys::new(plan.take_destroyed_keys());
         let MergePlan { selected, deletions, members, merged, unreplicated, skipped, .. } = plan;
         let mut writer = MergeWriter {
             token: self,
@@ -288,17 +279,14 @@ impl Token {
                     }
                     let row = store
                         .reencrypt_for_current_epoch(row, |record| read_state.check.decrypt_body(record))?;
-                    if RecordClass::of(&row.record.header) == RecordClass::Object
-                        && destroyed_keys.find(&*store, &row).is_some()
-                    {
-                        writer.restored.merged.destroyed += 1;
-                        return Ok(());
-                    }
-                    writer.queue_record(row)
+                    destroyed_keys.screen(&store, row)?.map_or(Ok(()), |row| writer.queue_record(row))
                 }
                 _ => Ok(()),
             })?;
         second_pass.check_unchanged(&contents)?;
+        let (public_keys, left_out) = destroyed_keys.finish(&store);
+        writer.restored.merged.destroyed += left_out;
+        public_keys.into_iter().try_for_each(|row| writer.queue_record(row))?;
         writer.write_batch(true)?;
         let mut restored = writer.restored;
         restored.notices.regained = writer.regained;

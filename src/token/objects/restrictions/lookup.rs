@@ -22,6 +22,10 @@ impl<T> SeriesIndex<T> {
         SeriesIndex { values, terms: RefCell::default() }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.values.is_empty()
+    }
+
     /// Returns the first version and the value of the key that `row` is a version of.
     pub(crate) fn find(&self, records: &impl ReadRecords, row: &RecordRow) -> Option<(Id, &T)> {
         let header = row.record.header;

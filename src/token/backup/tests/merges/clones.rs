@@ -366,6 +366,45 @@ fn a_replication_judges_a_destroyed_pair_by_its_private_half() {
 }
 
 #[test]
+fn a_merge_brings_a_public_key_exactly_if_it_brings_the_private_one() {
+    use cryptoki_sys::{CKA_CLASS, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
+    let find = |site: &Site, label, class| {
+        let template = [label_template(label), vec![(CKA_CLASS, Value::Ulong(class))]].concat();
+        site.token.find(site.access(), &template).unwrap()
+    };
+    let destroy =
+        |site: &Site, label, class| site.token.destroy(site.access(), find(site, label, class)[0]).unwrap();
+    let rotate = |site: &Site| {
+        site.token.rotate_routinely(site.access(), find(site, "k", CKO_PRIVATE_KEY)[0]).unwrap()
+    };
+    for (lacks_first_version, keeps_private_key) in
+        [(false, false), (false, true), (true, false), (true, true)]
+    {
+        let (fixture, (_directory, config)) = (BackupFixture::new(), create_empty_host());
+        let here = Site::of(fixture.token_fixture.open_token());
+        crate::tests::rotation::generate_key_pair(&here.token, &here.login, "k");
+        create_cluster(&here.token);
+        if lacks_first_version {
+            rotate(&here);
+            destroy(&here, "k.v1", CKO_PUBLIC_KEY);
+            destroy(&here, "k.v1", CKO_PRIVATE_KEY);
+        }
+        let there = here.clone_into(config);
+        destroy(&here, "k", CKO_PUBLIC_KEY);
+        if !keeps_private_key {
+            destroy(&here, "k", CKO_PRIVATE_KEY);
+        }
+        rotate(&there);
+        let file = fixture.back_up(&there.token);
+        let merge =
+            RestoreOptions { include_unknown: true, ..restore_options_for(ClusterRestoreMode::Merge) };
+        fixture.restore_with_options(&here.token, &file, RestoreScope::Whole, merge).unwrap();
+        let found = [CKO_PUBLIC_KEY, CKO_PRIVATE_KEY].map(|class| find(&here, "k", class).len());
+        assert_eq!(found, [usize::from(keeps_private_key); 2], "{lacks_first_version} {keeps_private_key}");
+    }
+}
+
+#[test]
 fn a_merge_does_not_delete_the_only_officer() {
     let (fixture, (_directory, config)) = (BackupFixture::new(), create_empty_host());
     let here = Site::with_key(&fixture, make_aes_key("k", true));
