@@ -25,7 +25,7 @@ use crate::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_t
 use crate::records::class::RecordClass;
 use crate::records::login::check_login_valid;
 use crate::records::object::{is_version_of, list_index_scopes, load_version_headers};
-use crate::records::user::ReadUsers;
+use crate::records::user::{ReadUsers, User};
 use crate::rights::{RegainedRight, audit_with_rights};
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
@@ -335,7 +335,7 @@ impl MergeWriter<'_> {
             let mut importer = RecordImporter::new(change, self.officer, origin)?;
             let (survivors, mut written) = (self.restore.capture(change, self.officer)?, BTreeSet::new());
             for row in &batch {
-                if Self::write_record(change, &mut importer, row, &mut restored)? {
+                if self.write_record(change, &mut importer, row, &mut restored)? {
                     written.insert(row.record.header.id);
                     if row.record.header.is_tombstone_of(RecordKind::User) {
                         let owned = change
@@ -412,6 +412,7 @@ impl MergeWriter<'_> {
     /// Stores one record from the backup. Returns false if it was skipped, for example because the cluster's copy
     /// changed after the merge was planned.
     fn write_record(
+        &self,
         change: &mut WriteTransaction<'_>,
         importer: &mut RecordImporter<'_>,
         row: &RecordRow,
@@ -436,12 +437,14 @@ impl MergeWriter<'_> {
             (RecordClass::Tombstone, Some(RecordClass::User | RecordClass::Auditor)) => change.user(id)?,
             _ => None,
         };
+        let is_usable_officer =
+            |user: &User| user.role == Role::Officer && user.failures < self.token.config.max_failures;
         if let Some(account) = &account
             && account.role == Role::Officer
-            && !change.salvage_users()?.any(|other| other.role == Role::Officer && other.header.id != id)
+            && !change.salvage_users()?.any(|other| other.header.id != id && is_usable_officer(&other))
         {
             log::warn!(
-                "the backup's cluster has deleted {}, who stays as the only officer here",
+                "the backup's cluster has deleted {}, who stays as the only officer who can log in here",
                 account.name
             );
             restored.skipped += 1;

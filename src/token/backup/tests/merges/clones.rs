@@ -405,11 +405,14 @@ fn a_merge_brings_a_public_key_exactly_if_it_brings_the_private_one() {
 }
 
 #[test]
-fn a_merge_does_not_delete_the_only_officer() {
+fn a_merge_does_not_delete_the_only_officer_who_can_log_in() {
     let (fixture, (_directory, config)) = (BackupFixture::new(), create_empty_host());
     let here = Site::with_key(&fixture, make_aes_key("k", true));
     create_cluster(&here.token);
     let there = here.clone_into(config).token;
+    let officer = log_in_officer(&here.token);
+    here.token.create_user(read_write_access(&officer), "spare", Role::Officer, b"pw-spare").unwrap();
+    here.token.lock_user(read_write_access(&officer), "spare").unwrap();
     let first = log_in_officer(&there);
     there.create_user(read_write_access(&first), "heir", Role::Officer, b"pw-heir").unwrap();
     let heir = there.log_in(Role::Officer, Some("heir"), b"pw-heir").unwrap();
