@@ -45,19 +45,28 @@ fn describe(error: std::io::Error) -> String {
     }
 }
 
+fn advise_on_credential(problem: &str, name: &str) -> String {
+    format!(
+        "{problem}; give the service LoadCredential={name}:FILE. Before systemd 252, ExecStartPre= gets no \
+         credentials, so use password_file there"
+    )
+}
+
 /// Returns the PIN, or what is wrong with the file.
 pub fn read(source: &SlotPassword) -> std::result::Result<Secret, String> {
     let path = match source {
         SlotPassword::File(path) => path.clone(),
         SlotPassword::Credential { name, directory: Some(directory) } => directory.join(name),
         SlotPassword::Credential { name, directory: None } => {
-            return Err(format!(
-                "CREDENTIALS_DIRECTORY is not set; give the service LoadCredential={name}:FILE. Before systemd 252, \
-                 ExecStartPre= gets no credentials, so use password_file there"
-            ));
+            return Err(advise_on_credential("CREDENTIALS_DIRECTORY is not set", name));
         }
     };
-    let file = path.metadata().map_err(describe)?;
+    let file = path.metadata().map_err(|error| match source {
+        SlotPassword::Credential { name, .. } if error.kind() == std::io::ErrorKind::NotFound => {
+            advise_on_credential(&format!("there is no file {}", path.display()), name)
+        }
+        _ => describe(error),
+    })?;
     if !file.is_file() {
         return Err("it is not a regular file".into());
     }

@@ -143,6 +143,11 @@ fn a_credential_is_found_where_systemd_puts_it() {
             .env("STRONGROOM_CONFIG", &deployment.config);
         assert!(!tool.env_remove("CREDENTIALS_DIRECTORY").run().status.success());
         assert_contains(&std::fs::read_to_string(deployment.path("log")).unwrap(), "LoadCredential=pin");
+        assert!(!tool.env("CREDENTIALS_DIRECTORY", deployment.path("empty")).run().status.success());
+        assert_contains(
+            &std::fs::read_to_string(deployment.path("log")).unwrap(),
+            "empty/pin; give the service LoadCredential=pin:FILE. Before systemd 252",
+        );
         assert_contains(
             &tool.env("CREDENTIALS_DIRECTORY", deployment.path("")).expect_success(),
             "Private Key",
