@@ -168,8 +168,8 @@ fn remove_seal(context: &mut Context, number: u32, force: bool) -> CommandResult
         let failure = map_user_change_error(context, error, &format!("Seal {number} was not removed"));
         match code {
             Code::ActionProhibited => failure.hint(
-                "add another seal, and name it in the configuration of every program first. --force removes the seal in use \
-                 anyway, and the token is then lost unless you still have another seal's secret.",
+                "add another seal, and name it in the configuration of every program first. Unless it is the last intact \
+                 one, --force removes the seal in use anyway, and the token is then lost if you have no other seal's secret.",
             ),
             Code::ArgumentsBad => failure.hint("run `strongroom seal status` to see the existing seals."),
             _ => failure,
