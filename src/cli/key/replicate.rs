@@ -116,6 +116,12 @@ pub(crate) fn key(
                 "run `strongroom key list` to see your keys; an officer must specify a key by its ID.",
             ));
         }
+        if local_login.login.role == Role::Officer {
+            queue_notice(format!(
+                "Warning: an officer finds only public objects by a label. If {key} has a private key, it is not copied: \
+                 repeat the command with the private key's ID."
+            ));
+        }
         (
             token
                 .replicate(local_login.access(), &handles, &other, write_access(&clone_login))

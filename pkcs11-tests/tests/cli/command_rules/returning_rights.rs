@@ -183,3 +183,14 @@ fn a_version_from_a_clone_keeps_its_key_from_being_accounted_for() {
     assert!(!run.succeeded, "{}", run.text());
     assert_contains(&run.text(), "came from that clone");
 }
+
+#[test]
+fn an_officer_who_replicates_by_label_is_told_that_the_private_key_stays() {
+    let sandbox = back_up_after("");
+    let run = sandbox.run(
+        "strongroom key create later
+        STRONGROOM_DESTINATION_PIN=$STRONGROOM_OFFICER_PASSWORD strongroom key replicate later --to-slot 1 --user so",
+    );
+    assert!(run.succeeded, "{}", run.text());
+    assert_contains(&run.text(), "repeat the command with the private key's ID");
+}
