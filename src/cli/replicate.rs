@@ -116,8 +116,7 @@ pub(crate) fn map_replication_error(what: &str) -> impl Fn(Error) -> Failure {
             Code::UserNotLoggedIn | Code::ObjectHandleInvalid | Code::KeyHandleInvalid => Failure::new(
                 &*unchanged,
             )
-            .hint("log in to both tokens as the object's owner or as an officer, with --user and --to-user. Only an \
-                 officer can replicate a key that has another owner at the clone."),
+            .hint("log in to both tokens as the object's owner or as an officer, with --user and --to-user."),
             _ => code.into(),
         })
     }

@@ -252,7 +252,12 @@ impl Token {
         for version in transfer.list_versions_at_destination(id, series.unwrap_or(id))? {
             let private = version.header.owner != Id::NONE;
             let owner = find_owner(&transfer.destination.store, &version)?;
-            policy::may_access_record(destination, Operation::Replicate, owner, private)?;
+            policy::may_access_record(destination, Operation::Replicate, owner, private).map_err(|error| {
+                error.because(format_args!(
+                    "version {} of the key has another owner at the destination, so an officer must replicate the key, by its ID",
+                    version.header.id
+                ))
+            })?;
         }
         let is_distrusted = transfer.is_distrusted_copy(&row)?;
         let grantees = self.resolve_grantees_at_destination(transfer, &mut row, owner)?;

@@ -194,3 +194,11 @@ fn an_officer_who_replicates_by_label_is_told_that_the_private_key_stays() {
     assert!(run.succeeded, "{}", run.text());
     assert_contains(&run.text(), "repeat the command with the private key's ID");
 }
+
+#[test]
+fn a_replication_over_another_owners_version_is_left_to_an_officer() {
+    let sandbox = back_up_after("");
+    let run = sandbox.run(&format!("strongroom --slot 1 key transfer web --to bob; {REPLICATE}"));
+    assert!(!run.succeeded, "{}", run.text());
+    assert_contains(&run.text(), "has another owner at the destination, so an officer must replicate");
+}
