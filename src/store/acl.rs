@@ -74,8 +74,13 @@ fn name_in_entry(entries: &mut Vec<AclEntry>, unnamed: u16, tag: u16, id: u32) {
 }
 
 fn read(get: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> io::Result<Option<Vec<u8>>> {
-    let mut acl = vec![0; MAX_LENGTH];
-    match get(&mut acl) {
+    // Most files have no ACL. Asking for its length first spares this process and the kernel a large buffer each.
+    let mut acl = Vec::new();
+    let length = get(&mut acl).and_then(|_| {
+        acl.resize(MAX_LENGTH, 0);
+        get(&mut acl)
+    });
+    match length {
         Err(Errno::NODATA | Errno::NOTSUP) => Ok(None),
         length => Ok(Some(acl[..length?].to_vec())),
     }
