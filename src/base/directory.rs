@@ -71,7 +71,9 @@ impl std::error::Error for UntrustedLink {}
 /// Fails only if root would have to follow an untrusted link to reach `path`. This serves where the work must go by path,
 /// and so does not stop a link that appears afterwards.
 pub fn check_links(path: &Path) -> Result<()> {
-    if !geteuid().is_root() {
+    // Walking by descriptors takes six system calls for each component, and most paths have no link.
+    let has_link = || path.components().collect::<PathBuf>().ancestors().any(Path::is_symlink);
+    if !geteuid().is_root() || !has_link() {
         return Ok(());
     }
     match locate(path) {
