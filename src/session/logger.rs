@@ -26,6 +26,18 @@ impl Logger {
         }
         last
     }
+
+    /// A node is never freed, so one is added only if the destination changes.
+    fn switch_to(&self, sink: Option<LogSink>) {
+        let last = self.last_logger();
+        let is_same = match (&last.sink, &sink) {
+            (Some(last), Some(new)) => last.has_same_destination(new),
+            (last, new) => last.is_none() && new.is_none(),
+        };
+        if !is_same {
+            let _ = last.next.set(Box::new(Logger { sink, next: OnceLock::new() }));
+        }
+    }
 }
 
 fn open_sink(config: &Config) -> Option<LogSink> {
@@ -66,10 +78,7 @@ impl LogFile {
 pub(crate) fn install(config: &Config) {
     let sink = open_sink(config);
     let level = if sink.is_some() { config.log_level } else { log::LevelFilter::Off };
-    let last = LOGGER.last_logger();
-    if !last.sink.as_ref().zip(sink.as_ref()).is_some_and(|(last, new)| last.has_same_destination(new)) {
-        let _ = last.next.set(Box::new(Logger { sink, next: OnceLock::new() }));
-    }
+    LOGGER.switch_to(sink);
     // `set_logger` fails at a second C_Initialize, because the logger is already installed. That is harmless.
     let _ = log::set_logger(&LOGGER);
     log::set_max_level(level);
@@ -87,4 +96,16 @@ impl log::Log for Logger {
     }
 
     fn flush(&self) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn initialising_again_without_a_log_adds_no_logger() {
+        let logger = Logger { sink: None, next: OnceLock::new() };
+        logger.switch_to(None);
+        assert!(logger.next.get().is_none());
+    }
 }
