@@ -188,12 +188,12 @@ impl Connector {
         self.config.drop_in.is_some()
     }
 
-    /// The file's path with symlinks resolved. SQLite's sidecar files and the [`DiskReserve`] are next to it.
     /// The path as it is configured, next to which the token's other files are.
     pub(crate) fn configured_path(&self) -> &Path {
         &self.config.path
     }
 
+    /// The file's path with symlinks resolved. SQLite's sidecar files and the [`DiskReserve`] are next to it.
     pub(crate) fn resolved_path(&self) -> &Path {
         &self.resolved_path
     }
