@@ -186,6 +186,7 @@ impl Token {
             .iter()
             .map(|id| self.prepare_copy(&transfer, access, destination, *id))
             .collect::<Result<Vec<_>>>()?;
+        transfer.authorize_versions_at_destination(destination, &copies)?;
         let outcomes: Vec<_> = copies.iter().map(|copy| copy.result).collect();
         // Without any of its private versions, the public ones would only make the key seem to be there.
         let mut private = copies.iter().filter(|copy| copy.row.record.header.owner != Id::NONE).peekable();
@@ -248,17 +249,6 @@ impl Token {
             }
         }
         let present = transfer.destination.store.full_record(id)?;
-        // The source's rotations and restrictions apply to all of them, and the source cannot vouch for their owners.
-        for version in transfer.list_versions_at_destination(id, series.unwrap_or(id))? {
-            let private = version.header.owner != Id::NONE;
-            let owner = find_owner(&transfer.destination.store, &version)?;
-            policy::may_access_record(destination, Operation::Replicate, owner, private).map_err(|error| {
-                error.because(format_args!(
-                    "version {} of the key has another owner at the destination, so an officer must replicate the key, by its ID",
-                    version.header.id
-                ))
-            })?;
-        }
         let is_distrusted = transfer.is_distrusted_copy(&row)?;
         let grantees = self.resolve_grantees_at_destination(transfer, &mut row, owner)?;
         transfer.check_integrity(&row)?;
@@ -511,11 +501,28 @@ impl CloneTransfer<'_> {
         }
     }
 
-    fn list_versions_at_destination(&self, version: Id, series: Id) -> Result<Vec<Record>> {
+    /// Checks that the caller may replicate over every version that the destination has of these keys. The source's
+    /// rotations and restrictions apply to all of them, and the source cannot vouch for their owners.
+    fn authorize_versions_at_destination(&self, access: Access<'_>, copies: &[PreparedCopy]) -> Result<()> {
         let destination = &*self.destination.store;
-        let headers = load_version_headers(destination, &list_index_scopes(destination)?, series)?;
-        let ids: BTreeSet<_> = headers.iter().map(|header| header.id).chain([version]).collect();
-        ids.into_iter().filter_map(|id| destination.load(RecordKind::Object, id).transpose()).collect()
+        let scopes = list_index_scopes(destination)?;
+        let keys: BTreeSet<_> =
+            copies.iter().map(|copy| copy.series.unwrap_or(copy.row.record.header.id)).collect();
+        let mut ids: BTreeSet<_> = copies.iter().map(|copy| copy.row.record.header.id).collect();
+        for series in keys {
+            ids.extend(load_version_headers(destination, &scopes, series)?.iter().map(|header| header.id));
+        }
+        for id in ids {
+            let Some(version) = destination.load(RecordKind::Object, id)? else { continue };
+            let (owner, private) = (find_owner(destination, &version)?, version.header.owner != Id::NONE);
+            policy::may_access_record(access, Operation::Replicate, owner, private).map_err(|error| {
+                error.because(format_args!(
+                    "version {id} of the key has another owner at the destination, so an officer must replicate the \
+                     key, by its ID"
+                ))
+            })?;
+        }
+        Ok(())
     }
 
     fn is_key_destroyed_at_destination(&self, version: &RecordRow, series: Id) -> Result<bool> {
