@@ -116,7 +116,7 @@ impl FailureCounter {
     }
 
     pub(crate) fn is_user_locked(&self) -> bool {
-        self.user.failures >= self.max_failures
+        self.user.is_locked(self.max_failures)
     }
 
     pub(crate) fn is_already_counted(&self, tag: FailureTag) -> bool {

@@ -129,7 +129,7 @@ impl Token {
     /// Returns the locked officer whose credential this is. A wrong one is audited, but cannot be counted.
     pub(crate) fn verify_locked_officer(&self, name: &str, password: &[u8]) -> Result<User> {
         let store = self.store()?;
-        let is_locked = |user: &User| user.role == Role::Officer && user.failures >= self.config.max_failures;
+        let is_locked = |user: &User| user.role == Role::Officer && user.is_locked(self.config.max_failures);
         let officer = store.user_named(name)?.filter(is_locked);
         let officer = officer
             .ok_or_else(|| Error::ArgumentsBad.because(format_args!("{name} is not a locked officer")))?;

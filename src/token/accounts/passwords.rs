@@ -229,7 +229,7 @@ impl Token {
         match self.verify_password(&store, &user, password, None) {
             Err(error) if error == Error::PinIncorrect => {
                 let user = store.user(login.user)?;
-                let locked = user.is_some_and(|user| user.failures >= self.config.max_failures);
+                let locked = user.is_some_and(|user| user.is_locked(self.config.max_failures));
                 Err(if locked { error.recode(Code::PinLocked) } else { error })
             }
             result => result.map(drop),

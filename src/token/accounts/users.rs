@@ -192,7 +192,7 @@ impl Token {
         UserInfo {
             part: shares.then_some(user.shareholder_status),
             id: user.header.id,
-            locked: user.failures >= self.config.max_failures,
+            locked: user.is_locked(self.config.max_failures),
             failures: if user.is_locked_by_officer() { self.config.max_failures } else { user.failures },
             has_temporary_password: reconciliation::has_temporary_password(policy, &user),
             second_factor: user.kdf_params.second_factor.map(|verifier| verifier.key),

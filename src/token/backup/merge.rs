@@ -438,7 +438,7 @@ impl MergeWriter<'_> {
             _ => None,
         };
         let is_usable_officer =
-            |user: &User| user.role == Role::Officer && user.failures < self.token.config.max_failures;
+            |user: &User| user.role == Role::Officer && !user.is_locked(self.token.config.max_failures);
         if let Some(account) = &account
             && account.role == Role::Officer
             && !change.salvage_users()?.any(|other| other.header.id != id && is_usable_officer(&other))

@@ -367,6 +367,11 @@ impl User {
         self.lock();
     }
 
+    /// Returns whether an officer or too many wrong passwords have locked the account.
+    pub(crate) fn is_locked(&self, max_failures: u32) -> bool {
+        self.failures >= max_failures
+    }
+
     pub(crate) fn is_locked_by_officer(&self) -> bool {
         self.failures == OFFICER_LOCK_FAILURE_COUNT
     }
