@@ -84,8 +84,11 @@ pub(super) fn warn_of_second_import(
 pub(super) fn warn_of_raw_rsa(session: &Session, key: Handle, name: &str) {
     let allows_raw_rsa = read_key_profile(session, key)
         .is_ok_and(|profile| profile.key_type == CKK_RSA && profile.allows(CKM_RSA_X_509));
-    let usages = session.attributes(key, [CKA_SIGN, CKA_DECRYPT]).unwrap_or_default();
-    if allows_raw_rsa && usages.contains(&Ok(Value::Bool(true))) {
+    if allows_raw_rsa
+        && session
+            .attributes(key, [CKA_SIGN, CKA_DECRYPT])
+            .is_ok_and(|usages| usages.contains(&Ok(Value::Bool(true))))
+    {
         queue_notice(format!(
             "Warning: whoever may use {name} can still both sign and decrypt, because CKM_RSA_X_509 makes them one \
              operation. Only a key that was created with allowed mechanisms prevents that."

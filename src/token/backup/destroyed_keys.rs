@@ -1,8 +1,9 @@
 //! Keeps the keys that a cluster has destroyed out of a merge, although the backup has versions of them that the cluster
 //! never had.
 //!
-//! A public key follows its private half. Alone it would encrypt what nobody can decrypt, whereas a living private key
-//! needs it even if the public key of an earlier version was destroyed.
+//! A public key is left out if its private half is, because alone it would encrypt what nobody can decrypt. Its own
+//! earlier versions do not count: a living private key needs it even if those were destroyed. So a public key whose
+//! private half the backup lacks is restored.
 
 use crate::objects::restrictions::SeriesIndex;
 use crate::objects::rotation::undecrypted::PrivateKeyRecord;

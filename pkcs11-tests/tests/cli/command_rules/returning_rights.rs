@@ -185,7 +185,7 @@ fn a_version_from_a_clone_keeps_its_key_from_being_accounted_for() {
 }
 
 #[test]
-fn an_officer_who_replicates_by_label_is_told_that_the_private_key_stays() {
+fn an_officer_who_replicates_by_label_is_warned_that_the_private_key_stays() {
     let sandbox = back_up_after("");
     let run = sandbox.run(
         "strongroom key create later
