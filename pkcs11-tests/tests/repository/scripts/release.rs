@@ -87,8 +87,8 @@ fn only_a_clear_pass_of_the_current_commit_counts() {
 
 #[test]
 fn a_stage_does_not_inherit_the_variables_that_change_tests() {
-    let script = r#"echo '[ -z "$ONLY$SNAPSHOTS$CARGO_INCREMENTAL" ] && [ "$https_proxy $TEST_SEED" = "x 7" ]' >$DOES/a
-        ONLY=x SNAPSHOTS=overwrite CARGO_INCREMENTAL=1 https_proxy=x TEST_SEED=7 release a"#;
+    let script = r#"echo '[ -z "$ONLY$SNAPSHOTS$CARGO_INCREMENTAL" ] && [ "$https_proxy $TEST_SEED $ADVISORY_DB" = "x 7 /db" ]' >$DOES/a
+        ONLY=x SNAPSHOTS=overwrite CARGO_INCREMENTAL=1 https_proxy=x TEST_SEED=7 ADVISORY_DB=/db release a"#;
     assert_steps(&[(script, "0 a")]);
 }
 
