@@ -84,7 +84,7 @@ pub use portable::{aes, chacha20_poly1305, ed25519, power, random, rsa, x25519};
 
 // Only the build without AWS-LC uses these, and Cargo cannot make a dependency follow the absence of a feature.
 #[cfg(feature = "aws-lc")]
-use {bp256 as _, bp384 as _, cbc as _, p224 as _, p384 as _, p521 as _, pbkdf2 as _, sha1 as _};
+use {bp256 as _, bp384 as _, p224 as _, p384 as _, p521 as _, pbkdf2 as _, sha1 as _};
 
 /// Whether AWS-LC's FIPS module does the computing, and passed its self-tests when the library was loaded.
 #[cfg(feature = "fips")]
