@@ -25,6 +25,15 @@ prepare_runner() { # prepare_runner PACKAGE…: the Debian packages to unpack fo
     ?*)
         ci/install qemu-user-static
         system_root=$(ARCHITECTURE=$architecture pkcs11-tests/clients/newer-debian bookworm "$@")/root
+        # QEMU opens that directory in place of "/", from where Strongroom, as root, walks a path by descriptors. So the
+        # temporary files must be there too.
+        if ((EUID == 0)); then
+            local temporary=${TMPDIR:-/tmp}
+            mkdir -p "$system_root$temporary"
+            # shellcheck disable=SC2016 # The inner shell expands them.
+            runner+=(/usr/bin/unshare --mount /bin/sh -c '/bin/mount --bind "$0" "$1" && shift && exec "$@"')
+            runner+=("$temporary" "$system_root$temporary")
+        fi
         runner+=("/usr/bin/qemu-$machine-static" -L "$system_root")
         ;;
     esac
