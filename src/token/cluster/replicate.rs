@@ -182,11 +182,7 @@ impl Token {
         destination: Access<'_>,
     ) -> Result<Replication> {
         let transfer = self.begin_transfer(access, to, destination)?;
-        let copies = ids
-            .iter()
-            .map(|id| self.prepare_copy(&transfer, access, destination, *id))
-            .collect::<Result<Vec<_>>>()?;
-        transfer.authorize_versions_at_destination(destination, &copies)?;
+        let copies = self.prepare_copies(&transfer, access, destination, ids)?;
         let outcomes: Vec<_> = copies.iter().map(|copy| copy.result).collect();
         // Without any of its private versions, the public ones would only make the key seem to be there.
         let mut private = copies.iter().filter(|copy| copy.row.record.header.owner != Id::NONE).peekable();
@@ -215,7 +211,21 @@ impl Token {
         Ok(Replication { outcomes, restricted: delivery.restricted, rival, regained })
     }
 
-    /// Checks that the caller may copy an object, and converts it to the form stored at the destination.
+    /// Checks that the caller may copy these objects, and converts them to the form stored at the destination.
+    fn prepare_copies(
+        &self,
+        transfer: &CloneTransfer<'_>,
+        access: Access<'_>,
+        destination: Access<'_>,
+        ids: &[Id],
+    ) -> Result<Vec<PreparedCopy>> {
+        let prepare = |id: &Id| self.prepare_copy(transfer, access, destination, *id);
+        let copies = ids.iter().map(prepare).collect::<Result<Vec<_>>>()?;
+        transfer.authorize_versions_at_destination(destination, &copies)?;
+        Ok(copies)
+    }
+
+    /// The part of [`Token::prepare_copies`] that concerns one object.
     fn prepare_copy(
         &self,
         transfer: &CloneTransfer<'_>,

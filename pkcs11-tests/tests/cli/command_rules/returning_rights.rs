@@ -202,3 +202,16 @@ fn a_replication_over_another_owners_version_is_left_to_an_officer() {
     assert!(!run.succeeded, "{}", run.text());
     assert_contains(&run.text(), "has another owner at the destination, so an officer must replicate");
 }
+
+#[test]
+fn a_certificate_with_another_owner_at_the_clone_is_only_reported() {
+    let sandbox = back_up_after(
+        "strongroom certificate self-sign web --subject CN=web --out web.pem
+        strongroom certificate import web.pem --user bob",
+    );
+    let run = sandbox.run(&format!(
+        "strongroom key transfer web --to bob; strongroom key transfer web --to user --user bob; {REPLICATE}"
+    ));
+    assert!(run.succeeded, "{}", run.text());
+    assert_contains(&run.text(), "Did not copy the certificate");
+}

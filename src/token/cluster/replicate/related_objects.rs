@@ -126,23 +126,20 @@ impl Token {
             return Ok(vec![RelatedObject::new(source_object, RelatedObjectOutcome::NewerAtClone)]);
         }
         let mut regained = Vec::new();
-        let outcome = match self.prepare_copy(
-            &self.begin_transfer(access, to, destination)?,
-            access,
-            destination,
-            id,
-        ) {
-            Ok(copy) if copy.result == ImportOutcome::Imported => {
+        let prepared =
+            self.prepare_copies(&self.begin_transfer(access, to, destination)?, access, destination, &[id]);
+        let outcome = match prepared.as_deref() {
+            Ok([copy]) if copy.result == ImportOutcome::Imported => {
                 regained = self.replicate_records(access, &[id], to, destination)?.regained;
                 RelatedObjectOutcome::Copied
             }
-            Ok(copy) if copy.result == ImportOutcome::Unchanged => RelatedObjectOutcome::Unchanged,
+            Ok([copy]) if copy.result == ImportOutcome::Unchanged => RelatedObjectOutcome::Unchanged,
             Ok(_) => RelatedObjectOutcome::NewerAtClone,
             Err(error) if matches!(error.code(), Code::ActionProhibited | Code::ObjectHandleInvalid) => {
                 error.log();
                 RelatedObjectOutcome::Refused
             }
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.clone()),
         };
         let mut report = vec![RelatedObject { regained, ..RelatedObject::new(source_object, outcome) }];
         if outcome == RelatedObjectOutcome::Copied {
