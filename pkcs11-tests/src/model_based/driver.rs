@@ -1,9 +1,9 @@
 //! Drives real tokens for the model-based test, with one process for each user. Owners' commands run through the CLI,
 //! and each user's resulting access is probed through the module.
 
-use super::commands::{ArgumentNames, Step};
+use super::commands::{ArgumentNames, Command, Step};
 use super::environment::{self, PASSWORD_VARIABLES, TestEnvironment};
-use super::model::{AUDITOR, AccessFact, Day, Key, KeyUse, Model, Slot, USERS, User, VersionId};
+use super::model::{AUDITOR, AccessFact, Day, Delivery, Key, KeyUse, Model, Slot, USERS, User, VersionId};
 use super::rules::Rule;
 use crate::cli::{self, RunCommand};
 use crate::role::Role;
@@ -96,9 +96,12 @@ impl<S: TestEnvironment> ModelDriver<S> {
     pub fn step(&mut self, step: Step, model: &mut Model) -> Result<(), ModelMismatch> {
         let (slot, command) = step;
         match (self.run(step, model), command.key_for_auditor()) {
-            (Ok(()), Some(_)) => return Err(ModelMismatch::AuditorHasKey),
+            (Ok(_), Some(_)) => return Err(ModelMismatch::AuditorHasKey),
             (Err(_), Some(key)) => self.check_auditor_finds_no_key(slot, key, model)?,
-            (Ok(()), None) => model.apply(slot, &command),
+            (Ok(report), None) => match command {
+                Command::Replicate(key) => model.replicate(key, &self.known.parse_delivery(&report)),
+                _ => model.apply(slot, &command),
+            },
             (Err(_), None) if command.may_be_rejected(&model.tokens[slot]) => {}
             (Err(words), None) => return Err(ModelMismatch::CommandFailed(words)),
         }
@@ -111,8 +114,8 @@ impl<S: TestEnvironment> ModelDriver<S> {
         Ok(())
     }
 
-    /// Runs a command on the real tokens. The error is its standard error output.
-    fn run(&mut self, (slot, command): Step, model: &Model) -> Result<(), String> {
+    /// Runs a command on the real tokens, and returns its standard output. The error is its standard error output.
+    fn run(&mut self, (slot, command): Step, model: &Model) -> Result<String, String> {
         let token = &model.tokens[slot];
         let words = |for_script| {
             let names = CommandNames { known: &self.known, site: &self.site, slot, for_script };
@@ -121,7 +124,7 @@ impl<S: TestEnvironment> ModelDriver<S> {
         let (words, script) = (words(false), words(true));
         if words.is_empty() {
             self.known.script.push(self.site.perform_event(&command, model.today));
-            return Ok(());
+            return Ok(String::new());
         }
         let by =
             command.acting_user(token).map_or(Vec::new(), |user| vec!["--user".to_owned(), user.to_owned()]);
@@ -130,7 +133,7 @@ impl<S: TestEnvironment> ModelDriver<S> {
         self.known.script.push(script.join(" "));
         let done = self.shell(model).args(options).args(words).run();
         if done.status.success() {
-            Ok(())
+            Ok(String::from_utf8_lossy(&done.stdout).into_owned())
         } else {
             Err(String::from_utf8_lossy(&done.stderr).trim().to_owned())
         }
@@ -225,6 +228,23 @@ impl ObservedKeys {
         }
         self.labels.insert((slot, version), label.to_owned());
         Ok(())
+    }
+
+    /// Interprets the output of `key replicate`, which names versions by their labels in the first token.
+    fn parse_delivery(&self, report: &str) -> Delivery {
+        let words_before = |phrases: [&str; 2]| -> Vec<&str> {
+            let starts = report.lines().flat_map(|line| phrases.map(|phrase| line.split_once(phrase)));
+            starts.flatten().flat_map(|(names, _)| names.split([' ', ','])).collect()
+        };
+        let copied = words_before([" is there now", " are there now"]);
+        let newer = words_before([" was changed more recently", " were changed more recently"]);
+        if copied.is_empty() {
+            return Delivery::Restrictions;
+        }
+        // The two keys of a pair have one label.
+        let is_kept = |label: &str| newer.contains(&label) && !copied.contains(&label);
+        let kept = self.labels.iter().filter(|((slot, _), label)| *slot == 0 && is_kept(label));
+        Delivery::Versions { kept: kept.map(|((_, version), _)| *version).collect() }
     }
 
     fn record_response(

@@ -115,6 +115,15 @@ pub enum TokenRelation {
     Partitioned,
 }
 
+/// What `key replicate` has copied. That depends on which token has changed a version more often, which the model does not
+/// count, so the command's report decides.
+pub enum Delivery {
+    /// The key was copied, except for these versions, which are newer in the clone.
+    Versions { kept: BTreeSet<VersionId> },
+    /// No version was copied, so only restrictions arrive.
+    Restrictions,
+}
+
 #[derive(Clone)]
 pub struct Model {
     pub today: Day,
@@ -223,7 +232,7 @@ impl Model {
                 self.tokens[slot].backups.push(existing);
             }
             Command::Restore((key, _)) => self.restore(slot, key),
-            Command::Replicate(key) => self.replicate(key),
+            Command::Replicate(key) => self.replicate(key, &Delivery::Versions { kept: BTreeSet::new() }),
             Command::NextDay => self.today += 1,
             Command::Partition => self.relation = TokenRelation::Partitioned,
             Command::Heal => self.relation = TokenRelation::Connected,
@@ -351,7 +360,7 @@ impl Model {
 
     /// Copies all versions of a key from the first token to its clone, including those deleted in the clone.
     /// Restrictions set in the clone still apply.
-    fn replicate(&mut self, key: Key) {
+    pub fn replicate(&mut self, key: Key, delivery: &Delivery) {
         let only = if self.is_enabled(Rule::ClonesGetAllVersions) {
             None
         } else {
@@ -359,6 +368,17 @@ impl Model {
         };
         let forgets = !self.is_enabled(Rule::ClonesKeepRestrictions);
         let [source_token, clone_token] = &mut self.tokens[..] else { return };
+        let is_new = |(id, version): (&VersionId, &Version)| {
+            id.0 == key && !version.deleted && !clone_token.versions.contains_key(id)
+        };
+        let kept = match delivery {
+            Delivery::Versions { kept } => kept,
+            // A version that the clone has never had must arrive, whatever the command reports.
+            Delivery::Restrictions if source_token.versions.iter().any(is_new) => &BTreeSet::new(),
+            Delivery::Restrictions => {
+                return clone_token.statements.add_restrictions(&source_token.statements, key);
+            }
+        };
         if forgets {
             clone_token.statements = Statements::new(1);
         }
@@ -370,7 +390,7 @@ impl Model {
                 clone_token
                     .versions
                     .entry(*id)
-                    .and_modify(|known| known.apply_replicated(version))
+                    .and_modify(|known| known.apply_replicated(version, kept.contains(id)))
                     .or_insert_with(|| version.clone());
             }
         }
@@ -441,9 +461,12 @@ impl Model {
 
 impl Version {
     /// Updates this version from a copy sent by `key replicate`. If this version was deleted, the copy replaces it.
-    fn apply_replicated(&mut self, other: &Version) {
+    /// A version that is kept gets no new users, but follows the key's rotations.
+    fn apply_replicated(&mut self, other: &Version, is_kept: bool) {
         if self.deleted {
             *self = other.clone();
+        } else if is_kept {
+            self.merge(&Version { state: other.state, ..self.clone() });
         } else {
             self.merge(other);
         }

@@ -34,6 +34,22 @@ struct Statement {
     about: Restriction,
     /// The earlier restriction changes that the token knew when this one was made. This one supersedes them.
     predecessors: BTreeSet<StatementId>,
+    /// The versions for which a statement that this token has not received supersedes this one.
+    except: Vec<Scope>,
+}
+
+impl Restriction {
+    fn takes_something_away(self) -> bool {
+        use Restriction::*;
+        matches!(self, Shared(_, false) | Suspended(true) | FirstDay(Some(_)) | LastDay(Some(_)))
+    }
+
+    fn has_subject_of(self, other: Restriction) -> bool {
+        match (self, other) {
+            (Restriction::Shared(one, _), Restriction::Shared(other, _)) => one == other,
+            _ => std::mem::discriminant(&self) == std::mem::discriminant(&other),
+        }
+    }
 }
 
 /// All changes of key restrictions that one token knows, whether made there or received from another token.
@@ -60,7 +76,8 @@ impl Statements {
 
     pub fn record(&mut self, key: Key, scope: Scope, about: Restriction) {
         let predecessors: BTreeSet<_> = self.known.keys().copied().collect();
-        self.known.insert((self.slot, predecessors.len()), Statement { key, scope, about, predecessors });
+        let name = (self.slot, predecessors.len());
+        self.known.insert(name, Statement { key, scope, about, predecessors, except: Vec::new() });
     }
 
     /// Returns the restrictions on a key version that match `is_about`, and that no later change has superseded.
@@ -70,7 +87,8 @@ impl Statements {
         is_about: impl Fn(&Restriction) -> bool,
     ) -> Vec<Restriction> {
         let is_relevant = |(_, one): &(&StatementId, &Statement)| {
-            one.key == id.0 && one.scope.includes(id.1) && is_about(&one.about)
+            let is_excepted = one.except.iter().any(|scope| scope.includes(id.1));
+            one.key == id.0 && one.scope.includes(id.1) && !is_excepted && is_about(&one.about)
         };
         let relevant: Vec<_> = self.known.iter().filter(is_relevant).collect();
         let is_replaced =
@@ -147,5 +165,16 @@ impl Statements {
     pub fn merge(&mut self, other: &Statements, is_about: impl Fn(Key) -> bool) {
         let received = other.known.iter().filter(|(_, one)| is_about(one.key));
         self.known.extend(received.map(|(name, one)| (*name, one.clone())));
+    }
+
+    /// Adds the restrictions of a key that are in force in another token. They supersede nothing, so nothing is lifted.
+    pub fn add_restrictions(&mut self, other: &Statements, key: Key) {
+        let of_key = || other.known.iter().filter(|(_, one)| one.key == key);
+        for (name, one) in of_key().filter(|(_, one)| one.about.takes_something_away()) {
+            let later = of_key().map(|(_, later)| later).filter(|later| later.predecessors.contains(name));
+            let except = later.filter(|later| later.about.has_subject_of(one.about)).map(|later| later.scope);
+            let received = Statement { predecessors: BTreeSet::new(), except: except.collect(), ..*one };
+            self.known.entry(*name).or_insert(received);
+        }
     }
 }

@@ -120,6 +120,32 @@ fn rotation_lifts_no_restriction() {
 }
 
 #[test]
+fn version_that_is_newer_in_the_clone_gets_restrictions_but_no_users() {
+    use Command::*;
+    let key = SECRET_KEY_NAME;
+    let [all, old] = [VersionSelector::All, VersionSelector::One(1)].map(|which| KeyTarget { key, which });
+    let fresh = TemplateTokens::new(2);
+    let mut driver = ModelDriver::new(fresh.copies(), "role_user");
+    for changes in
+        [&[][..], &[Unshare(all, "eve")], &[Suspend(all)], &[Suspend(all), Resume(old)], &[Rotate(key)]]
+    {
+        let mut steps = vec![(0, Create(key)), (0, Share(all, "eve")), (0, Replicate(key))];
+        steps.extend((1..=8).map(|day| (1, SetValidity(old, None, Some(day)))));
+        steps.extend([(0, SetValidity(all, None, Some(0))), (0, Share(all, "bob"))]);
+        steps.extend(changes.iter().map(|command| (0, *command)));
+        steps.extend([(0, Replicate(key)), (0, NextDay)]);
+        let mut model = build_model(2);
+        driver.begin();
+        for step in steps {
+            if let Err(wrong) = driver.step(step, &mut model) {
+                panic!("{wrong}\n{}", driver.script());
+            }
+        }
+        assert!(!model.tokens[1].has_access("bob", (key, 1)), "the clone has not kept its version");
+    }
+}
+
+#[test]
 fn invariants_hold_in_random_sequences() {
     let template = Template::default();
     invariants::search([(); 2].map(|()| Runner::new(&template, "role_program")).into(), 4);
