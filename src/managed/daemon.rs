@@ -38,6 +38,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long two hosts may take to dial each other at their new addresses.
 const RECONNECTION_TIMEOUT: Duration = Duration::from_secs(8);
+/// How often they exchange their addresses during that time.
+const RECONNECTION_INTERVAL: Duration = Duration::from_secs(1);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Is called if one of a daemon's threads has panicked. The service must then exit.
@@ -281,7 +283,16 @@ impl DaemonState {
             self.peers.list().iter().any(|peer| peer.id == member && peer.problem.is_none() && peer.responds)
         };
         let (mut changes, deadline) = (self.peers.changes(), Instant::now() + RECONNECTION_TIMEOUT);
-        while !is_connected() && timeout_at(deadline, changes.changed()).await.is_ok() {}
+        let mut next_exchange = Instant::now() + RECONNECTION_INTERVAL;
+        while !is_connected() && Instant::now() < deadline {
+            if timeout_at(next_exchange, changes.changed()).await.is_err() {
+                // A service that has just started answers before it has published its new address. The exchange has its own
+                // task, so that a host that hangs cannot prolong the wait.
+                let (peers, address) = (self.peers.clone(), address.to_owned());
+                tokio::spawn(async move { peers.reconnect(&address).await });
+                next_exchange = Instant::now() + RECONNECTION_INTERVAL;
+            }
+        }
         self.view().host(member).cloned().ok_or_else(|| "that host was removed".into())
     }
 }

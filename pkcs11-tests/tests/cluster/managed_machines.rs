@@ -11,6 +11,7 @@ use pkcs11_tests::cli::{RunCommand, combined_output};
 use pkcs11_tests::managed::{ManagedHost, poll_slowly};
 use pkcs11_tests::wait::wait_until;
 use serde_json::Value;
+use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 use strongroom_managed::etcd::found_offline;
@@ -31,6 +32,7 @@ tests_in_namespaces! {
     voter_whose_contents_differ_is_replaced: 3,
     running_clone_is_critical_until_it_stops: 3,
     one_command_reunites_hosts_that_have_all_moved: 3,
+    reconnect_waits_for_hosts_that_publish_their_addresses_late: 2,
     status_shows_a_cut_link_and_a_wrong_published_address: 3,
     restarts_and_a_full_disk_replace_no_member_and_raise_no_alarm: 3,
 }
@@ -174,6 +176,23 @@ fn one_command_reunites_hosts_that_have_all_moved(cluster: &mut VirtualMachines)
     cluster.reset(&[A, B, C]);
     wait_until_checks_pass(cluster);
     assert_eq!(read_etcd_identities(cluster), identities);
+}
+
+fn reconnect_waits_for_hosts_that_publish_their_addresses_late(cluster: &mut VirtualMachines) {
+    // A service publishes its address only when it holds this lock.
+    let locks = [A, B].map(|host| {
+        cluster.hosts[host].kill();
+        let lock =
+            File::open(cluster.hosts[host].directory().join("token.address-lock")).expect("the lock file");
+        lock.lock().expect("take the lock");
+        lock
+    });
+    cluster.renumber(&[A, B]);
+    std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_secs(2));
+        drop(locks);
+    });
+    cluster.reconnect(A);
 }
 
 fn status_shows_a_cut_link_and_a_wrong_published_address(cluster: &mut VirtualMachines) {

@@ -256,12 +256,6 @@ impl VirtualMachines {
     pub fn reconnect(&mut self, host: usize) {
         let others = self.members_except(&[host]);
         let addresses = others.iter().map(|other| &self.hosts[*other].address);
-        // A service publishes its address shortly after it has begun to serve, and the command exchanges addresses once.
-        for member in others.iter().chain([&host]).map(|member| &self.hosts[*member]) {
-            member.wait_for_status("it publishes its address", |status| {
-                etcd_row(status, member)["address"] == member.address
-            });
-        }
         self.announce("reconnect", &[host]);
         self.hosts[host].command(&["cluster", "reconnect"]).args(addresses).expect_success();
         self.wait_until_healed();
