@@ -8,11 +8,14 @@
 use super::etcd_client::EtcdClient;
 use super::replica::Replica;
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use strongroom_base::format::hex;
 use strongroom_model::Id;
 
-/// The maximum number of records that are rolled back. It bounds the time for which replication pauses.
+/// The time after which a checkpoint, or all comparisons that are due, are abandoned. Replication pauses meanwhile, so on a
+/// slow link a host with a long outbox would otherwise hardly send it, and stay stale.
+pub(crate) const MAX_DIGEST_TIME: Duration = Duration::from_millis(500);
+/// The maximum number of records that are rolled back. It bounds the work in the token file, which cannot be interrupted.
 const MAX_ROLLED_BACK_RECORDS: usize = 16_384;
 /// The same during re-encryption, which keeps thousands of records in transit.
 const MAX_ROLLED_BACK_WHILE_REENCRYPTING: usize = 256;
@@ -42,9 +45,15 @@ pub(crate) fn pause_after(took: Duration, limit: Duration) -> Duration {
 impl Replica<'_> {
     /// Returns this host's digest as of `revision`, up to which it must have applied all changes.
     ///
-    /// Returns `None` if that cannot be computed now: too much has changed since, etcd has compacted the revision, or
-    /// an old value is no longer readable. Errors have the same result, because monitoring must not stop replication.
-    pub(crate) async fn digest_at(&self, client: &mut EtcdClient, revision: i64) -> Option<String> {
+    /// Returns `None` if that cannot be computed now: too much has changed since to read it by `deadline`, etcd has compacted
+    /// the revision, or an old value is no longer readable. Errors have the same result, because monitoring must not stop
+    /// replication. One request is made even after the deadline, so that one slow comparison does not prevent the next.
+    pub(crate) async fn digest_at(
+        &self,
+        client: &mut EtcdClient,
+        revision: i64,
+        deadline: Instant,
+    ) -> Option<String> {
         // To etcd, revision 0 means the current one.
         if revision < self.etcd.tracked_since.max(1) || self.etcd.needs_full_resync {
             return None;
@@ -55,7 +64,10 @@ impl Replica<'_> {
             if is_reencrypting { MAX_ROLLED_BACK_WHILE_REENCRYPTING } else { MAX_ROLLED_BACK_RECORDS };
         let snapshot = store.digest_without(&changed, limit);
         let mut snapshot = snapshot.ok()??;
-        for headers in snapshot.removed_records().to_vec().chunks(READ_BATCH_RECORDS) {
+        for (index, headers) in snapshot.removed_records().to_vec().chunks(READ_BATCH_RECORDS).enumerate() {
+            if index > 0 && Instant::now() >= deadline {
+                return None;
+            }
             let keys = headers.iter().map(|header| self.member.etcd_keys.key_for_header(header)).collect();
             for old in client.get_all_at_revision(keys, revision).await.ok()? {
                 let row = self.member.unpack_record(&old.key, &old.value).ok()?;

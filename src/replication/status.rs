@@ -1,7 +1,7 @@
 //! Cluster status: publishes this host's status, and combines the members' published statuses with this host's
 //! observations.
 
-use super::checkpoint::{Checkpoint, pause_after};
+use super::checkpoint::{Checkpoint, MAX_DIGEST_TIME, pause_after};
 use super::error::ReplicationError;
 use super::etcd_client::{EtcdClient, EtcdError};
 use super::host_status::HostStatus;
@@ -187,7 +187,7 @@ async fn compute_checkpoint(
     if status.exact_digest().is_some() || began < host.report.next_checkpoint {
         return None;
     }
-    let digest = host.digest_at(client, status.revision).await;
+    let digest = host.digest_at(client, status.revision, began + MAX_DIGEST_TIME).await;
     host.report.next_checkpoint = Instant::now() + pause_after(began.elapsed(), MAX_CHECKPOINT_INTERVAL);
     Some(Checkpoint { revision: status.revision, digest: digest? })
 }
@@ -195,9 +195,11 @@ async fn compute_checkpoint(
 /// Compares the members' checkpoints that are due with this host's digests at the same revisions. This host has applied
 /// all changes up to `applied`.
 pub(crate) async fn compare_digests(host: &mut Replica<'_>, client: &mut EtcdClient, applied: i64) {
+    let deadline = Instant::now() + MAX_DIGEST_TIME;
     for (member, checkpoint) in host.report.peers.take_due_checkpoints(applied) {
         let began = Instant::now();
-        let is_equal = host.digest_at(client, checkpoint.revision).await.map(|own| own == checkpoint.digest);
+        let own = host.digest_at(client, checkpoint.revision, deadline).await;
+        let is_equal = own.map(|own| own == checkpoint.digest);
         let now = Moment { now: Instant::now(), time: strongroom_base::time::unix_now() };
         if is_equal == Some(true) && !host.has_epoch_conflict() {
             host.etcd.epoch_conflict.members.remove(&member);
