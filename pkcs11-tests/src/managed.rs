@@ -47,12 +47,15 @@ pub fn form_cluster(hosts: &[ManagedHost]) {
 pub fn wait_until_converged(hosts: &[&ManagedHost]) {
     for host in hosts {
         host.wait_for_status("all hosts have the same records", |status| {
-            let is_in_sync = |member: &Value| member["same_digest"] == true && member["pending"] == 0;
-            status["members"]
-                .as_array()
-                .is_some_and(|all| all.len() == hosts.len() && all.iter().all(is_in_sync))
+            shows_convergence(status, hosts.len())
         });
     }
+}
+
+/// Returns whether the data of `cluster status --json` lists so many members, with the same digest and no pending change.
+pub fn shows_convergence(status: &Value, member_count: usize) -> bool {
+    let is_in_sync = |member: &Value| member["same_digest"] == true && member["pending"] == 0;
+    status["members"].as_array().is_some_and(|all| all.len() == member_count && all.iter().all(is_in_sync))
 }
 
 pub struct ManagedHost {

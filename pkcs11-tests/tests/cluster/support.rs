@@ -17,7 +17,8 @@ use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::etcd::{Etcd, USER};
 use pkcs11_tests::fault_proxy::FaultProxies;
-use pkcs11_tests::wait::{WAIT_TIMEOUT, poll_until_some};
+use pkcs11_tests::managed::shows_convergence;
+use pkcs11_tests::wait::{WAIT_TIMEOUT, poll_until_some, wait_until};
 use pkcs11_tests::{PIN, RW, Result, SO_PIN, call, check};
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Write};
@@ -46,6 +47,9 @@ pub trait ThreeHosts {
     /// Logs the default user in on a host, and returns the session.
     fn user_session(&self, host: usize) -> CK_SESSION_HANDLE;
 
+    /// Returns the data of `cluster status --json` on a host.
+    fn cluster_status(&self, host: usize) -> Value;
+
     /// Waits until all hosts replicate again, and asserts that their records are the same and valid.
     fn assert_recovered(&self);
 }
@@ -53,6 +57,11 @@ pub trait ThreeHosts {
 impl ThreeHosts for TestCluster {
     fn user_session(&self, host: usize) -> CK_SESSION_HANDLE {
         self.user(host)
+    }
+
+    fn cluster_status(&self, host: usize) -> Value {
+        let output = self.strongroom(host, &["cluster", "status", "--json"], "");
+        serde_json::from_str::<Value>(&output).expect("JSON")["data"].take()
     }
 
     fn assert_recovered(&self) {
@@ -360,9 +369,7 @@ impl TestCluster {
 
     /// Runs `cluster status` on a host, and returns the JSON row that describes that host.
     pub fn status(&self, host: usize) -> Value {
-        let output = self.strongroom(host, &["cluster", "status", "--json"], "");
-        let output: Value = serde_json::from_str(&output).expect("JSON");
-        let rows = output["data"]["members"].as_array().expect("rows").clone();
+        let rows = self.cluster_status(host)["members"].as_array().expect("rows").clone();
         rows.into_iter().find(|row| row["here"] == true).expect("this host")
     }
 
@@ -373,12 +380,8 @@ impl TestCluster {
 
     /// Waits until these hosts report the same digest of their records, and then verifies their token files.
     pub fn assert_converged(&self, members: &[usize]) {
-        poll_until_some("all hold the same", || {
-            let output = self.strongroom(members[0], &["cluster", "status", "--json"], "");
-            let output: Value = serde_json::from_str(&output).expect("JSON");
-            let rows = output["data"]["members"].as_array().expect("rows").clone();
-            let same = |row: &Value| row["same_digest"] == true && row["pending"] == 0;
-            (rows.len() == members.len() && rows.iter().all(same)).then_some(())
+        wait_until("all hold the same", || {
+            shows_convergence(&self.cluster_status(members[0]), members.len())
         });
         self.assert_identical_records(members);
         let is_valid = |host: usize| self.strongroom(host, &["verify"], "").contains(" 0 faults");

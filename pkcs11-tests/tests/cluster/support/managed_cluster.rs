@@ -48,6 +48,10 @@ impl ThreeHosts for ManagedCluster {
         self.sessions[host]
     }
 
+    fn cluster_status(&self, host: usize) -> Value {
+        self.hosts[host].status()
+    }
+
     fn assert_recovered(&self) {
         assert_healthy(&self.hosts.each_ref());
     }

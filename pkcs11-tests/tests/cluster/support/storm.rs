@@ -5,8 +5,9 @@ use super::concurrent_writers::StopOnDrop;
 use super::{A, B, C, Pkcs11Client, ThreeHosts};
 use cryptoki_sys::*;
 use pkcs11_tests::keys::bytes;
+use pkcs11_tests::managed::shows_convergence;
 use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
-use pkcs11_tests::wait::poll_until_some;
+use pkcs11_tests::wait::{WAIT_TIMEOUT, poll_until_some, wait_at_most};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -78,6 +79,10 @@ pub fn run_storm<Cluster: ThreeHosts>(
         drop(stop_on_drop);
         workers.into_iter().for_each(|worker| worker.join().expect("a program"));
     });
+    // A host may have to read all records again and send a backlog. Both grow with the storm.
+    let time_limit = 2 * WAIT_TIMEOUT + Duration::from_secs(seconds / 4);
+    wait_at_most(time_limit, "all have caught up", || shows_convergence(&hosts.cluster_status(A), 3));
+    println!("caught up {:?} after the storm", end.elapsed());
     hosts.assert_recovered();
     let (made, destroyed) =
         (acknowledged.made.into_inner().expect("list"), acknowledged.destroyed.into_inner().expect("list"));
