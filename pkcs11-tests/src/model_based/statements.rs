@@ -80,12 +80,8 @@ impl Statements {
         self.known.insert(name, Statement { key, scope, about, predecessors, except: Vec::new() });
     }
 
-    /// Returns the restrictions on a key version that match `is_about`, and that no later change has superseded.
-    fn current_restrictions(
-        &self,
-        id: VersionId,
-        is_about: impl Fn(&Restriction) -> bool,
-    ) -> Vec<Restriction> {
+    /// Returns the statements about a key version that match `is_about`, and that no later change has superseded.
+    fn current_statements(&self, id: VersionId, is_about: impl Fn(&Restriction) -> bool) -> Vec<&Statement> {
         let is_relevant = |(_, one): &(&StatementId, &Statement)| {
             let is_excepted = one.except.iter().any(|scope| scope.includes(id.1));
             one.key == id.0 && one.scope.includes(id.1) && !is_excepted && is_about(&one.about)
@@ -93,7 +89,26 @@ impl Statements {
         let relevant: Vec<_> = self.known.iter().filter(is_relevant).collect();
         let is_replaced =
             |name: &StatementId| relevant.iter().any(|(_, later)| later.predecessors.contains(name));
-        relevant.iter().filter(|(name, _)| !is_replaced(name)).map(|(_, one)| one.about).collect()
+        relevant.iter().filter(|(name, _)| !is_replaced(name)).map(|(_, one)| *one).collect()
+    }
+
+    fn current_restrictions(
+        &self,
+        id: VersionId,
+        is_about: impl Fn(&Restriction) -> bool,
+    ) -> Vec<Restriction> {
+        self.current_statements(id, is_about).iter().map(|one| one.about).collect()
+    }
+
+    /// Returns whether a restriction with the subject of `about` was set for this version alone.
+    fn has_own_restriction(&self, id: VersionId, about: Restriction) -> bool {
+        let statements = self.current_statements(id, |other| other.has_subject_of(about));
+        statements.iter().any(|one| one.scope != Scope::All && one.about.takes_something_away())
+    }
+
+    fn suspension_and_dates(&self, id: VersionId) -> [Restriction; 3] {
+        use Restriction::*;
+        [Suspended(self.is_suspended(id)), FirstDay(self.first_day(id)), LastDay(self.last_day(id))]
     }
 
     pub fn is_unshared(&self, user: User, id: VersionId) -> bool {
@@ -125,14 +140,16 @@ impl Statements {
 
     /// Gives a new version its predecessor's restrictions. An end date that has already passed is not inherited, so
     /// that the successor of an expired key is usable.
+    ///
+    /// What the version has from a statement for all versions is not stated again. So another host that knows that
+    /// statement can lift it for this version too.
     pub fn inherit(&mut self, key: Key, old: u32, new: u32, today: Day) {
         let old = (key, old);
         let last = self.last_day(old).filter(|last| *last >= today);
-        let output = [
-            Restriction::Suspended(self.is_suspended(old)),
-            Restriction::FirstDay(self.first_day(old)),
-            Restriction::LastDay(last),
-        ];
+        let [suspension, first, _] = self.suspension_and_dates(old);
+        let given = self.suspension_and_dates((key, new));
+        let mut output = vec![suspension, first, Restriction::LastDay(last)];
+        output.retain(|about| !given.contains(about) || self.has_own_restriction(old, *about));
         let shares = USERS.map(|user| Restriction::Shared(user, !self.is_unshared(user, old)));
         output.into_iter().chain(shares).for_each(|about| self.record(key, Scope::One(new), about));
     }
@@ -158,6 +175,11 @@ impl Statements {
         output.into_iter().flatten().for_each(|about| self.record(key, Scope::One(new.1), about));
         if self.last_day(new).is_some_and(|last| last < today) {
             self.record(key, Scope::One(new.1), Restriction::LastDay(None));
+        }
+        for about in self.suspension_and_dates(new) {
+            if self.has_own_restriction(old, about) && !self.has_own_restriction(new, about) {
+                self.record(key, Scope::One(new.1), about);
+            }
         }
     }
 

@@ -12,10 +12,10 @@
 
 use pkcs11_tests::model_based::commands::{Command, KeyTarget, Step, VersionSelector};
 use pkcs11_tests::model_based::driver::ModelDriver;
-use pkcs11_tests::model_based::environment::TemplateTokens;
+use pkcs11_tests::model_based::environment::{TemplateTokens, TestEnvironment};
 use pkcs11_tests::model_based::invariants::scenarios::SCENARIOS;
 use pkcs11_tests::model_based::invariants::{self, Runner, Template};
-use pkcs11_tests::model_based::model::{Model, SECRET_KEY_NAME, TokenRelation};
+use pkcs11_tests::model_based::model::{KeyUse, Model, SECRET_KEY_NAME, TokenRelation};
 use pkcs11_tests::model_based::other_people::{
     self, DividedKey, LockedAccounts, PlantedCertificates, TrustedCopies,
 };
@@ -42,6 +42,22 @@ fn role_program() {
 fn build_model(tokens: usize) -> Model {
     let left_out = std::env::var("PROMISES_LEAVE_OUT").unwrap_or_default();
     Model::new(tokens, TokenRelation::Clones, &Rule::parse_list(&left_out))
+}
+
+/// Runs `steps` on fresh tokens, and compares each result with the model, which it returns.
+fn assert_matches_model(
+    driver: &mut ModelDriver<impl TestEnvironment>,
+    tokens: usize,
+    steps: &[Step],
+) -> Model {
+    let mut model = build_model(tokens);
+    driver.begin();
+    for step in steps {
+        if let Err(wrong) = driver.step(*step, &mut model) {
+            panic!("{wrong}\n{}", driver.script());
+        }
+    }
+    model
 }
 
 #[test]
@@ -109,13 +125,32 @@ fn rotation_lifts_no_restriction() {
     ] {
         let before = [Create(key), Share(all, "bob"), Rotate(key), BackUp];
         let after = [Finish(key), RetireNow(key), Delete(new), Restore((key, 2)), Share(all, "bob")];
-        let mut model = build_model(1);
-        driver.begin();
-        for command in [&before, changes, &after].concat() {
-            if let Err(wrong) = driver.step((0, command), &mut model) {
-                panic!("{wrong}\n{}", driver.script());
-            }
-        }
+        let steps: Vec<_> = before.iter().chain(changes).chain(&after).map(|command| (0, *command)).collect();
+        assert_matches_model(&mut driver, 1, &steps);
+    }
+}
+
+#[test]
+fn clone_lifts_an_inherited_restriction_only_if_it_knew_of_it() {
+    use Command::*;
+    let key = SECRET_KEY_NAME;
+    let [all, old] = [VersionSelector::All, VersionSelector::One(1)].map(|which| KeyTarget { key, which });
+    let fresh = TemplateTokens::new(2);
+    let mut driver = ModelDriver::new(fresh.copies(), "role_user");
+    // The source sets `known` before the clone lifts it, and `unknown` afterwards.
+    for (known, lift, unknown, is_lifted) in [
+        (Suspend(all), Resume(all), &[RetireNow(key)][..], true),
+        (Suspend(old), Resume(all), &[RetireNow(key)], false),
+        (Suspend(all), Resume(all), &[Resume(all), Suspend(old), RetireNow(key)], false),
+        (Suspend(all), Resume(all), &[Suspend(old), Rotate(key)], false),
+        (Suspend(all), Resume(all), &[Rotate(key), Suspend(old), Finish(key)], false),
+        (BackUp, SetValidity(all, None, Some(9)), &[SetValidity(old, None, Some(0)), RetireNow(key)], false),
+        (BackUp, SetValidity(all, None, Some(9)), &[SetValidity(old, Some(2), None), Rotate(key)], false),
+    ] {
+        let mut steps = vec![(0, Create(key)), (0, known), (0, Replicate(key)), (1, lift)];
+        steps.extend(unknown.iter().chain(&[Replicate(key), NextDay]).map(|command| (0, *command)));
+        let model = assert_matches_model(&mut driver, 2, &steps);
+        assert_eq!(model.may(1, "alice", KeyUse::EncryptOrSign, (key, 2)), is_lifted, "{steps:?}");
     }
 }
 
@@ -134,13 +169,7 @@ fn version_that_is_newer_in_the_clone_gets_restrictions_but_no_users() {
         steps.extend([(0, SetValidity(all, None, Some(0))), (0, Share(all, "bob"))]);
         steps.extend(changes.iter().map(|command| (0, *command)));
         steps.extend([(0, Replicate(key)), (0, NextDay)]);
-        let mut model = build_model(2);
-        driver.begin();
-        for step in steps {
-            if let Err(wrong) = driver.step(step, &mut model) {
-                panic!("{wrong}\n{}", driver.script());
-            }
-        }
+        let model = assert_matches_model(&mut driver, 2, &steps);
         assert!(!model.tokens[1].has_access("bob", (key, 1)), "the clone has not kept its version");
     }
 }

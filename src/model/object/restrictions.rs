@@ -346,9 +346,26 @@ impl Restrictions {
         self.add_statement(writer, subject, value, initial_exempt_versions(kind));
     }
 
-    /// Exempts the key version `new` from every restriction statement from which its predecessor `old` is exempt.
-    pub fn inherit_version_exemptions(&mut self, writer: StatementAuthor, old: RawId, new: RawId) {
+    /// Gives the key version `new` the exemptions of its predecessor `old`, and the restrictions that were set for `old` alone.
+    ///
+    /// The new version's attributes have those restrictions too. But a statement for all versions overrides a reversible
+    /// attribute, even if it comes from a host that never knew of the restriction.
+    pub fn inherit(&mut self, writer: StatementAuthor, old: RawId, new: RawId) {
         self.except(writer, new, |one| one.except.contains(&old));
+        for rule in RESTRICTION_RULES.iter().filter(|rule| !rule.is_permanent) {
+            let [from, to] =
+                [old, new].map(|version| RestrictionTarget { kind: rule.kind, user: WILDCARD_ID, version });
+            for value in &self.values_of(from) - &self.values_of(to) {
+                if rule.stricter.restricts(&value) {
+                    self.add_statement(writer, to, &value, initial_exempt_versions(rule.kind));
+                }
+            }
+        }
+    }
+
+    /// Returns the values of the statements that were made for exactly this target.
+    fn values_of(&self, subject: RestrictionTarget) -> BTreeSet<Vec<u8>> {
+        self.statements.iter().filter(|one| one.subject == subject).map(|one| one.value.clone()).collect()
     }
 
     fn set_value(

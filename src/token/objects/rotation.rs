@@ -429,7 +429,7 @@ pub(super) fn record_succession(
             revoked.extend(key_restrictions.revoked_users(id.0));
             revoked.extend(dropped_users.iter().map(|user| user.0));
         }
-        key_restrictions.inherit_version_exemptions(author, old.header.id.0, id.0);
+        key_restrictions.inherit(author, old.header.id.0, id.0);
         for user in &revoked - &key_restrictions.revoked_users(id.0) {
             key_restrictions.record_sharing(author, user, false, Some(id.0));
         }

@@ -105,7 +105,7 @@ fn restrictions_apply_to_one_version_or_all() {
     assert!(
         !is_suspended(&restrictions, 1) && is_suspended(&restrictions, 2) && is_suspended(&restrictions, 3)
     );
-    restrictions.inherit_version_exemptions(author(1), VERSION_IDS[0], VERSION_IDS[2]);
+    restrictions.inherit(author(1), VERSION_IDS[0], VERSION_IDS[2]);
     assert!(
         !is_suspended(&restrictions, 1) && is_suspended(&restrictions, 2) && !is_suspended(&restrictions, 3)
     );

@@ -141,7 +141,7 @@ impl Site {
         let (author, old) = (self.author(), self.active());
         let number = self.versions.iter().map(|one| one.number).max().unwrap_or(0) + 1;
         let new = ActiveVersion { number, id: [number as u8 * 16 + self.name; 16] };
-        self.record.inherit_version_exemptions(author, old.id, new.id);
+        self.record.inherit(author, old.id, new.id);
         let inherited = self.lifted.iter().filter(|(_, version)| *version == Some(old.id));
         let inherited: Vec<_> = inherited.map(|(name, _)| (*name, Some(new.id))).collect();
         self.lifted.extend(inherited);
