@@ -177,7 +177,7 @@ impl Statements {
             self.record(key, Scope::One(new.1), Restriction::LastDay(None));
         }
         for about in self.suspension_and_dates(new) {
-            if self.has_own_restriction(old, about) && !self.has_own_restriction(new, about) {
+            if self.has_own_restriction(old, about) {
                 self.record(key, Scope::One(new.1), about);
             }
         }

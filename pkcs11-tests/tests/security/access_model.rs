@@ -137,17 +137,20 @@ fn clone_lifts_an_inherited_restriction_only_if_it_knew_of_it() {
     let [all, old] = [VersionSelector::All, VersionSelector::One(1)].map(|which| KeyTarget { key, which });
     let fresh = TemplateTokens::new(2);
     let mut driver = ModelDriver::new(fresh.copies(), "role_user");
-    // The source sets `known` before the clone lifts it, and `unknown` afterwards.
+    // The clone runs `lift` after it has received the source's commands in `known`, but before those in `unknown`.
     for (known, lift, unknown, is_lifted) in [
-        (Suspend(all), Resume(all), &[RetireNow(key)][..], true),
-        (Suspend(old), Resume(all), &[RetireNow(key)], false),
-        (Suspend(all), Resume(all), &[Resume(all), Suspend(old), RetireNow(key)], false),
-        (Suspend(all), Resume(all), &[Suspend(old), Rotate(key)], false),
-        (Suspend(all), Resume(all), &[Rotate(key), Suspend(old), Finish(key)], false),
-        (BackUp, SetValidity(all, None, Some(9)), &[SetValidity(old, None, Some(0)), RetireNow(key)], false),
-        (BackUp, SetValidity(all, None, Some(9)), &[SetValidity(old, Some(2), None), Rotate(key)], false),
+        (&[Suspend(all)][..], Resume(all), &[RetireNow(key)][..], true),
+        (&[Suspend(old)], Resume(all), &[RetireNow(key)], false),
+        (&[Suspend(all)], Resume(all), &[Resume(all), Suspend(old), RetireNow(key)], false),
+        (&[Suspend(all)], Resume(all), &[Suspend(old), Rotate(key)], false),
+        (&[Suspend(all)], Resume(all), &[Rotate(key), Suspend(old), Finish(key)], false),
+        (&[Suspend(old), Rotate(key)], Resume(all), &[Resume(old), Suspend(old), Finish(key)], false),
+        (&[], SetValidity(all, None, Some(9)), &[SetValidity(old, None, Some(0)), RetireNow(key)], false),
+        (&[], SetValidity(all, None, Some(9)), &[SetValidity(old, Some(2), None), Rotate(key)], false),
     ] {
-        let mut steps = vec![(0, Create(key)), (0, known), (0, Replicate(key)), (1, lift)];
+        let mut steps = vec![(0, Create(key))];
+        steps.extend(known.iter().chain(&[Replicate(key)]).map(|command| (0, *command)));
+        steps.push((1, lift));
         steps.extend(unknown.iter().chain(&[Replicate(key), NextDay]).map(|command| (0, *command)));
         let model = assert_matches_model(&mut driver, 2, &steps);
         assert_eq!(model.may(1, "alice", KeyUse::EncryptOrSign, (key, 2)), is_lifted, "{steps:?}");

@@ -355,17 +355,15 @@ impl Restrictions {
         for rule in RESTRICTION_RULES.iter().filter(|rule| !rule.is_permanent) {
             let [from, to] =
                 [old, new].map(|version| RestrictionTarget { kind: rule.kind, user: WILDCARD_ID, version });
-            for value in &self.values_of(from) - &self.values_of(to) {
-                if rule.stricter.restricts(&value) {
-                    self.add_statement(writer, to, &value, initial_exempt_versions(rule.kind));
-                }
+            let own = self
+                .statements
+                .iter()
+                .filter(|one| one.subject == from && rule.stricter.restricts(&one.value));
+            // A pending version may have the same values already, but another host may have lifted those statements.
+            for value in own.map(|one| one.value.clone()).collect::<Vec<_>>() {
+                self.add_statement(writer, to, &value, initial_exempt_versions(rule.kind));
             }
         }
-    }
-
-    /// Returns the values of the statements that were made for exactly this target.
-    fn values_of(&self, subject: RestrictionTarget) -> BTreeSet<Vec<u8>> {
-        self.statements.iter().filter(|one| one.subject == subject).map(|one| one.value.clone()).collect()
     }
 
     fn set_value(
