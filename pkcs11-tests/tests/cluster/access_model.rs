@@ -5,6 +5,7 @@
 
 use crate::support::{A, C, TestCluster};
 use pkcs11_tests::cli::{self, RunCommand};
+use pkcs11_tests::managed::shows_convergence;
 use pkcs11_tests::model_based::commands::{Command, KeyTarget, VersionSelector};
 use pkcs11_tests::model_based::driver::{ModelDriver, PROPAGATION_DELAY};
 use pkcs11_tests::model_based::environment::{
@@ -148,8 +149,7 @@ impl TestEnvironment for HostPair {
         let sees_no_difference = |host| {
             let output = self.hosts.strongroom(host, &["cluster", "status", "--json"], "");
             let output: serde_json::Value = serde_json::from_str(&output).expect("JSON");
-            let same = |row: &serde_json::Value| row["same_digest"] == true && row["pending"] == 0;
-            output["data"]["members"].as_array().expect("rows").iter().all(same)
+            shows_convergence(&output["data"], 3)
         };
         poll_until_some("all hosts have the change", || {
             [A, C].into_iter().all(sees_no_difference).then_some(())

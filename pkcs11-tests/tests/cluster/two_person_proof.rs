@@ -11,6 +11,7 @@ use cryptoki_sys::{CKA_LABEL, CKA_VALUE};
 use dealings::{Dealing, combine_all, read_approver_key};
 use pkcs11_tests::approvers::{Approvers, Terminal, json_data};
 use pkcs11_tests::cli::RunCommand;
+use pkcs11_tests::managed::shows_convergence;
 use pkcs11_tests::model_based::two_person::scenarios::{self, IN_A_CLUSTER};
 use pkcs11_tests::model_based::two_person::{self, Runner, Step, TokenPair};
 use pkcs11_tests::seeded_rng::env_setting;
@@ -76,8 +77,7 @@ impl TokenPair for HostPair {
         wait_until("both hosts have the same records", || {
             [0, 1].into_iter().all(|slot| {
                 let status = json_data(&mut self.command(slot, &["cluster", "status", "--json"]));
-                let members = status["members"].as_array().expect("members");
-                members.iter().all(|member| member["same_digest"] == true && member["pending"] == 0)
+                shows_convergence(&status, 2)
             })
         });
     }
