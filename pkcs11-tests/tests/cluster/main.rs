@@ -50,6 +50,7 @@ mod replication;
 mod revocation;
 mod search_misses;
 mod second_factor;
+mod slow_link;
 mod soak;
 mod stale_hosts;
 mod support;

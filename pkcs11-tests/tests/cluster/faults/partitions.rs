@@ -4,7 +4,7 @@ use crate::support::concurrent_writers::with_concurrent_writers;
 use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;
-use pkcs11_tests::wait::{poll_until_some, wait_at_most, wait_until};
+use pkcs11_tests::wait::{poll_until_some, wait_until};
 use std::time::{Duration, Instant};
 use strongroom_model::config::Config;
 use strongroom_replication::etcd_client::{EtcdClient, EtcdError};
@@ -138,18 +138,4 @@ pub fn check_high_latency(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     poll_until_some("it goes slowly", || hosts.find(user, "slowly").is_empty().then_some(()));
     [A, B, C].iter().for_each(|host| hosts.heal(*host));
-}
-
-/// To compare digests, a host reads the old version of each unsent record from etcd. That must leave it time to send them.
-#[test]
-fn long_outbox_is_sent_over_a_slow_link() {
-    let mut hosts = TestCluster::new();
-    // C's changes do not wait for etcd.
-    hosts.stop_agent(C);
-    let user = hosts.user(C);
-    (0..1500).for_each(|number| hosts.generate_pair(user, &format!("unsent-{number}")));
-    assert!(hosts.status(C)["pending"].as_u64() >= Some(3000));
-    hosts.proxies[C].add_latency(Duration::from_millis(100));
-    hosts.start_agent(C);
-    wait_at_most(Duration::from_secs(120), "the outbox is empty", || hosts.status(C)["pending"] == 0);
 }
