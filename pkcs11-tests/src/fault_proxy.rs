@@ -45,6 +45,8 @@ pub struct FaultProxies {
 pub struct FaultyLink {
     cut: AtomicBool,
     refused_count: AtomicUsize,
+    /// The countdown of [`FaultyLink::break_before_response`], or 0.
+    responses_until_break: AtomicUsize,
     held: Mutex<[Held; 2]>,
     delay_micros: AtomicU64,
     /// The bandwidth limit for each direction, in bytes per second, or 0 for no limit.
@@ -124,6 +126,22 @@ impl FaultyLink {
     pub fn cut(&self) {
         self.cut.store(true, Ordering::Release);
         self.close_connections();
+    }
+
+    /// Closes all connections once, instead of forwarding the response chunk with this number, counted from 1.
+    pub fn break_before_response(&self, number: usize) {
+        self.responses_until_break.store(number, Ordering::Release);
+    }
+
+    /// Cancels a break, and returns whether it was still to come.
+    pub fn cancel_break(&self) -> bool {
+        self.responses_until_break.swap(0, Ordering::AcqRel) > 0
+    }
+
+    /// Returns whether the link breaks before this response.
+    fn count_response(&self) -> bool {
+        self.responses_until_break.try_update(Ordering::AcqRel, Ordering::Acquire, |left| left.checked_sub(1))
+            == Ok(1)
     }
 
     /// The number of connections that were attempted while the link was cut.
@@ -264,6 +282,10 @@ impl Connection {
                 std::thread::sleep(Duration::from_millis(1));
             }
             if link.cut.load(Ordering::Acquire) {
+                break;
+            }
+            if matches!(direction, Direction::Response) && link.count_response() {
+                link.close_connections();
                 break;
             }
             let pace = link.bytes_per_second.load(Ordering::Acquire);

@@ -59,7 +59,9 @@ impl Replica<'_> {
                 _ => true,
             };
         if let Some(reason) = reason {
+            // Only now may the request be cleared: without a position, an interrupted resync begins again.
             (self.etcd.newest, self.etcd.position) = (None, ReplicationPosition::default());
+            self.etcd.needs_full_resync = false;
             self.etcd.record_revisions.clear();
             self.etcd.has_skipped_values = false;
             self.report.metrics.newest_revision = 0;
@@ -99,7 +101,7 @@ impl Replica<'_> {
         client: &mut EtcdClient,
         now: &ResponseHeader,
     ) -> std::result::Result<Option<&'static str>, ReplicationError> {
-        let requested = std::mem::take(&mut self.etcd.needs_full_resync);
+        let requested = self.etcd.needs_full_resync;
         let reason = report::full_resync_reason(requested, self.etcd.position, now.cluster_id, now.revision);
         match &self.etcd.newest {
             Some(etcd_state) if reason.is_none() && !etcd_state.exists_in(client).await? => {

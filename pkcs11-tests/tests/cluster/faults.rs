@@ -29,8 +29,9 @@ fn a_cluster_survives() {
     hosts.generate_pair(user, "constant");
     // Wait for the key to replicate, because an early scenario disconnects a host and expects it to have the key.
     hosts.assert_all_converged();
-    let faults: [FaultScenario; 20] = [
+    let faults: [FaultScenario; 21] = [
         ("bad input", invalid_input::check_invalid_input_is_rejected),
+        ("a line that breaks at each step of a full resync", partitions::check_interrupted_resync),
         ("one-way partitions", partitions::check_one_way_partition),
         ("flapping", partitions::check_flapping_connection),
         ("a line that breaks for a moment", partitions::check_brief_disconnect),

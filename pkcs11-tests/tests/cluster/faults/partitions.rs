@@ -127,6 +127,36 @@ pub fn check_brief_disconnect(hosts: &mut TestCluster) {
     hosts.heal(A);
 }
 
+/// Breaks host C's connections before each response, while its agent starts with a full resync to do. The connection on
+/// which it catches up must carry that resync.
+pub fn check_interrupted_resync(hosts: &mut TestCluster) {
+    let mut interruptions = 0;
+    for response in 1.. {
+        hosts.stop_agent(C);
+        hosts.without_module(|| {
+            let note_skipped_value = "INSERT OR REPLACE INTO meta VALUES ('left-out', x'01')";
+            rusqlite::Connection::open(hosts.file(C)).unwrap().execute_batch(note_skipped_value).unwrap();
+        });
+        let log_length = hosts.log(C).len();
+        hosts.proxies[C].break_before_response(response);
+        hosts.spawn_agent(C);
+        let log = poll_until_some("the agent has caught up", || {
+            Some(hosts.log(C)[log_length..].split_once("caught up")?.0.to_owned())
+        });
+        let is_past_resync = hosts.proxies[C].cancel_break();
+        let interrupted = log.rsplit_once("disconnected from etcd");
+        let last_connection = interrupted.map_or(&*log, |(_, later)| later);
+        assert!(last_connection.contains("starting a full resync"), "response {response}:\n{log}");
+        interruptions += usize::from(interrupted.is_some());
+        if is_past_resync {
+            break;
+        }
+    }
+    println!("  {interruptions} interruptions");
+    assert!(interruptions > 2);
+    hosts.wait_until_connected(C);
+}
+
 /// Checks that replication works when every message to or from etcd is delayed by 200 ms.
 pub fn check_high_latency(hosts: &mut TestCluster) {
     hosts.proxies.iter().for_each(|proxy| proxy.add_latency(Duration::from_millis(200)));
