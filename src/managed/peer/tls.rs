@@ -98,7 +98,9 @@ pub(super) async fn connect(
     match within(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(stream) if stream.get_ref().1.alpn_protocol() == Some(protocol.alpn()) => Ok(stream),
         Err(error) if error.kind() != ErrorKind::UnexpectedEof => Err(error),
-        _ => Err(io::Error::other("the service there runs no managed etcd for this cluster")),
+        _ => Err(io::Error::other(
+            "the listener there did not accept the connection, and may run no managed etcd for this cluster",
+        )),
     }
 }
 
