@@ -175,17 +175,18 @@ impl Replica<'_> {
         for id in discarded {
             log::warn!("cluster: a local change to {id} lost a conflict with another member's change");
         }
-        for one in incoming {
-            if let Ok(row) = &one.record {
-                self.etcd.record_stored(&row.record.header, one.revision);
-                self.repairs.record_applied(one.id);
-            }
-        }
         if let Some(IncomingRecord { id, record: Ok(last), .. }) = incoming.last() {
             match last.record.header.kind {
                 RecordKind::Epoch => self.load_epoch_secrets()?,
                 RecordKind::Gone if changes_trust_or_epoch(&last.record.header) => self.revoke_member(*id)?,
                 _ => {}
+            }
+        }
+        // This comes last, because a value whose revision is known is not applied again after an error.
+        for one in incoming {
+            if let Ok(row) = &one.record {
+                self.etcd.record_stored(&row.record.header, one.revision);
+                self.repairs.record_applied(one.id);
             }
         }
         Ok(())
@@ -257,10 +258,10 @@ impl Replica<'_> {
     fn load_epoch_secrets(&mut self) -> Result<()> {
         let learned = self.member.write(epochs::import_epoch_secrets)?;
         if let Some(number) = learned.new {
+            self.retry_skipped_values();
             self.member.store.refresh()?;
             let stale = self.member.store.records_needing_reencryption()?;
             log::info!("cluster: epoch {number} begins: re-encrypting {stale} local records");
-            self.retry_skipped_values();
         }
         // The record of an older epoch must not hide that values were skipped. After a new one, they are read again.
         let current = self.member.store.ring().current_epoch();

@@ -53,6 +53,25 @@ fn epochs_may_arrive_in_any_order_and_altered_values_still_count() {
 }
 
 #[test]
+fn epoch_begins_when_it_is_read_again_after_a_local_error() {
+    let hosts = TestCluster::new(ResetPolicy::Keeps);
+    let (epoch, mut failing) = (begin_epoch(&hosts), open_replica(&hosts.tokens[1]));
+    let store = hosts.tokens[1].store().unwrap();
+    let identity = store.local_value("appliance").unwrap().unwrap();
+    let set_identity =
+        |value: &[u8]| store.write(|change| change.set_local_value("appliance", value)).unwrap();
+
+    // The epoch's record is stored, but its secret cannot be imported.
+    set_identity(b"unreadable");
+    assert!(failing.apply_changes(vec![encode(&hosts.tokens[0], epoch)]).is_err());
+    assert!(store.contains(epoch).unwrap());
+
+    set_identity(&identity);
+    failing.apply_changes(vec![encode(&hosts.tokens[0], epoch)]).unwrap();
+    assert_eq!(failing.member.store.ring().current_epoch(), 2);
+}
+
+#[test]
 fn value_may_precede_the_member_record_of_its_signer() {
     let (hosts, directory) = (TestCluster::new(ResetPolicy::Keeps), tempfile::tempdir().unwrap());
     let (first, config) = (&hosts.tokens[0], SlotConfig::for_test(directory.path()));
