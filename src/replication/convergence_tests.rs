@@ -501,9 +501,12 @@ fn value_in_newer_format_is_skipped_and_reread_by_next_process() {
         "what was there stays"
     );
     reader.save_position(ReplicationPosition { etcd_cluster_id: 1, revision: 99 }).unwrap();
+    // A command that writes without an agent reads only the newer changes.
+    let mut command = Replica::new(&hosts.tokens[1], "here/").unwrap();
+    command.save_position(ReplicationPosition { etcd_cluster_id: 1, revision: 100 }).unwrap();
     // The saved etcd revision is already past the skipped value, but the next process must still read that value again.
     let mut next = Replica::new(&hosts.tokens[1], "here/").unwrap();
-    assert_eq!(next.etcd.position.revision, 99);
+    assert_eq!(next.etcd.position.revision, 100);
     // Even if nobody has ever logged in on this host, disk space must be reserved for recording failed logins.
     let reserve = hosts.tokens[1].path().with_extension("db-reserve");
     let _ = std::fs::remove_file(&reserve);

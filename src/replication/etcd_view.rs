@@ -9,7 +9,10 @@ use super::wire::ValueRejection;
 use std::collections::{BTreeMap, HashMap};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_store::{RecordHeader, RecordKind, ReplicationPosition, Store};
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, ReplicationPosition, Store};
+
+/// The name under which the token file stores [`EtcdView::has_skipped_values`].
+pub(crate) const SKIPPED_VALUES_FLAG_NAME: &str = "left-out";
 
 pub(crate) struct EtcdView {
     /// The etcd revision up to which this host has read all changes. The copy saved in the token file may lag behind.
@@ -71,7 +74,7 @@ impl EtcdView {
             epoch_revision: 0,
             saw_unknown_signer: false,
             saw_unknown_epoch: false,
-            has_skipped_values: false,
+            has_skipped_values: store.local_value(SKIPPED_VALUES_FLAG_NAME)?.is_some_and(|row| row == [1]),
             needs_full_resync: false,
             missing_epoch: None,
             removed: false,

@@ -2,17 +2,13 @@
 //! changes, and `catch_up` reads what it has missed.
 
 use super::error::ReplicationError;
-use super::etcd_view::EtcdView;
+use super::etcd_view::{EtcdView, SKIPPED_VALUES_FLAG_NAME};
 use super::membership::Membership;
 use super::repair::Repairs;
 use super::report::ReplicationReport;
 use strongroom_base::error::Result;
-use strongroom_store::{ReadRecords, ReplicationPosition};
+use strongroom_store::ReplicationPosition;
 use strongroom_token::Token;
-
-/// The name under which the token file stores the flag "an etcd value was skipped". A later process that finds the flag
-/// set reads all values again.
-const SKIPPED_VALUES_FLAG_NAME: &str = "left-out";
 
 pub(crate) struct Replica<'a> {
     pub member: Membership<'a>,
@@ -40,8 +36,6 @@ impl<'a> Replica<'a> {
         // Create the file that reserves disk space for recording failed logins. The first login normally creates it,
         // but nobody may have logged in on this host yet.
         self.member.store.refill_disk_reserve();
-        self.etcd.has_skipped_values =
-            self.member.store.local_value(SKIPPED_VALUES_FLAG_NAME)?.is_some_and(|row| row == [1]);
         if self.etcd.has_skipped_values {
             self.request_full_resync("previously skipped records may be valid now");
         }
