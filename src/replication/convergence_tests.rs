@@ -510,6 +510,6 @@ fn value_in_newer_format_is_skipped_and_reread_by_next_process() {
     // Even if nobody has ever logged in on this host, disk space must be reserved for recording failed logins.
     let reserve = hosts.tokens[1].path().with_extension("db-reserve");
     let _ = std::fs::remove_file(&reserve);
-    next.resume_from_previous_process().unwrap();
+    next.resume_from_previous_process();
     assert!(next.etcd.needs_full_resync && reserve.exists());
 }

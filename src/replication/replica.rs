@@ -32,14 +32,13 @@ impl<'a> Replica<'a> {
 
     /// Requests a full resync if the previous replicating process on this host skipped an etcd value. That process may
     /// have been an older release, or may have been killed before it could retry.
-    pub(crate) fn resume_from_previous_process(&mut self) -> Result<()> {
+    pub(crate) fn resume_from_previous_process(&mut self) {
         // Create the file that reserves disk space for recording failed logins. The first login normally creates it,
         // but nobody may have logged in on this host yet.
         self.member.store.refill_disk_reserve();
         if self.etcd.has_skipped_values {
             self.request_full_resync("previously skipped records may be valid now");
         }
-        Ok(())
     }
 
     /// Requests a full resync, which will be logged with this reason.

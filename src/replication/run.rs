@@ -182,7 +182,7 @@ pub(crate) async fn replicate(
         () = &mut stopped => return Ok(()),
     }
     let mut host = Replica::new(token, &config.prefix)?;
-    host.resume_from_previous_process()?;
+    host.resume_from_previous_process();
     sync_lock.publish_status(&host.report.condition)?;
     let commit_watch = CommitWatch::new(token.path());
 
