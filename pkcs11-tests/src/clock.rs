@@ -11,10 +11,11 @@ pub fn shifted_clock_env(shift: &str) -> Vec<(String, String)> {
     ]
 }
 
-/// Returns the path of libfaketime, for `LD_PRELOAD`.
+/// Returns the path of libfaketime, for `LD_PRELOAD`. It is the variant for threads: while the other reads its offset again in
+/// one thread, it gives the other threads the real time.
 pub fn faketime_library() -> String {
     let directories = std::fs::read_dir("/usr/lib").expect("libraries").flatten();
-    let library = directories.map(|directory| directory.path().join("faketime/libfaketime.so.1"));
+    let library = directories.map(|directory| directory.path().join("faketime/libfaketimeMT.so.1"));
     let library =
         library.into_iter().find(|path| path.exists()).expect("libfaketime; ci/install libfaketime");
     library.to_str().expect("path").to_owned()
@@ -22,5 +23,4 @@ pub fn faketime_library() -> String {
 
 /// Defines the shell function `shifted OFFSET COMMAND…`, which runs a command with a shifted clock. It preloads the library itself,
 /// because the `faketime` wrapper fails if a killed process with the same ID has left its semaphore behind.
-pub const SHIFTED_CLOCK_SHELL_FUNCTION: &str =
-    r#"shifted() { env LD_PRELOAD="$(echo /usr/lib/*/faketime/libfaketime.so.1)" FAKETIME="$1" "${@:2}"; }"#;
+pub const SHIFTED_CLOCK_SHELL_FUNCTION: &str = r#"shifted() { env LD_PRELOAD="$(echo /usr/lib/*/faketime/libfaketimeMT.so.1)" FAKETIME="$1" "${@:2}"; }"#;
