@@ -11,8 +11,8 @@ pub fn shifted_clock_env(shift: &str) -> Vec<(String, String)> {
     ]
 }
 
-/// Returns the path of libfaketime, for `LD_PRELOAD`. It is the variant for threads: while the other reads its offset again in
-/// one thread, it gives the other threads the real time.
+/// Returns the path of libfaketime, for `LD_PRELOAD`. It is the thread-safe variant, because `libfaketime.so.1` gives
+/// a thread the real time while another thread reads the offset again.
 pub fn faketime_library() -> String {
     let directories = std::fs::read_dir("/usr/lib").expect("libraries").flatten();
     let library = directories.map(|directory| directory.path().join("faketime/libfaketimeMT.so.1"));
